@@ -514,6 +514,13 @@ impl<'a> Columns<'a> {
                             "looks like an ID"
                         };
                         plan.remarks.push(format!("column {column_name:?} {kind} but is used as a feature; --ignore {column_name:?} leaves it out"));
+                    } else if !plan.formats[position].is_declared
+                        && let Some(code) = self.zero_padded_value(position)
+                    {
+                        plan.remarks.push(format!(
+                            "column {column_name:?} has values with leading zeros, such as {code}, but is read as numbers; \
+                             add --categorical {column_name:?} if they are codes, or confirm with --numeric {column_name:?}"
+                        ));
                     }
                     continue;
                 }

@@ -49,6 +49,13 @@ impl Columns<'_> {
             && values.is_some_and(|all| all.windows(2).all(|pair| pair[1] == pair[0] + 1.0))
     }
 
+    /// Returns a sampled integer with a leading zero, as in a postal code.
+    pub(super) fn zero_padded_value(&self, position: usize) -> Option<&str> {
+        self.values(position).find(|value| {
+            value.len() > 1 && value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit())
+        })
+    }
+
     /// Returns whether a column has unique integers and the name of an ID or a row number.
     pub(in crate::csv) fn is_numeric_id(&self, position: usize) -> bool {
         const ROW_NUMBERS: [&str; 6] = ["order", "index", "no", "number", "row", "instant"];

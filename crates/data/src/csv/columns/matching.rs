@@ -1,6 +1,7 @@
 //! Matching of a new table's columns with those of the training data.
 
 use super::{Columns, Plan, Role};
+use crate::columnar::directory_values;
 use crate::csv::profile::Profile;
 use crate::messages::join_truncated;
 use crate::reader::{Purpose, Reader};
@@ -94,9 +95,13 @@ impl Columns<'_> {
             && text_columns.is_empty();
         if has_feature_names && !absent_columns.is_empty() && !is_positional {
             let missing = join_truncated(absent_columns.iter().map(|name| format!("{name:?}")));
-            let hint = match text_columns.iter().any(|name| absent_columns.contains(&name.as_str())) {
-                true => "; for plain text, add --documents lines or --documents files",
-                false => "",
+            let is_absent = |name: &String| absent_columns.contains(&name.as_str());
+            let hint = if text_columns.iter().any(is_absent) {
+                "; for plain text, add --documents lines or --documents files"
+            } else if directory_values(&self.location).iter().any(|(key, _)| is_absent(key)) {
+                "; directory keys become columns only for Parquet and Arrow files, so store them in the files too"
+            } else {
+                ""
             };
             return Err(Error::Data(format!(
                 "{}: no column {missing}, which the training data has{hint}",
