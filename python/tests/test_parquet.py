@@ -4,6 +4,7 @@ import datetime
 import decimal
 import json
 import subprocess
+import warnings
 
 import dunlin
 import numpy as np
@@ -113,10 +114,10 @@ def test_recommend_reads_and_writes_parquet(prefix, tmp_path):
     items = [item for row in lists for item in row["items"]]
     for name in ("out.parquet", "out.csv"):
         run_cli(*recommend, "--output", tmp_path / name)
-    from_csv = pd.read_csv(tmp_path / "out.csv", names=["user", "item", "score"])
+    from_csv = pd.read_csv(tmp_path / "out.csv")
     from_parquet = pd.read_parquet(tmp_path / "out.parquet")
-    assert from_parquet["rank"].tolist() == [1, 2] * 3
     for table in (from_parquet, from_csv):
+        assert table["rank"].tolist() == [1, 2] * 3
         assert table["user"].tolist() == users.iloc[[4, 4, 2, 2, 7, 7]].tolist()
         assert table["item"].tolist() == [int(item["item"]) for item in items]
         np.testing.assert_allclose(table["score"], [item["score"] for item in items], rtol=1e-6)
@@ -192,6 +193,51 @@ def test_long_ids_stay_aligned_in_parquet_output(tmp_path):
     run_cli("train", "logistic", "--train", file, "--ignore=id", "--out", tmp_path / "run")
     run_cli("predict", tmp_path / "run", file, "--id-columns=id", "--labels", "--output", tmp_path / "out.parquet")
     assert pq.read_table(tmp_path / "out.parquet").to_pydict() == table.drop(["x"]).to_pydict()
+
+
+@pytest.mark.parametrize("flags", [[], ["--table"], ["--labels"]])
+def test_csv_output_has_the_columns_of_parquet_output(tmp_path, flags):
+    frame = pd.DataFrame({"x": np.arange(20) % 7, "label": np.where(np.arange(20) % 7 > 2, "high, late", "low")})
+    frame.to_parquet(file := tmp_path / "rows.parquet")
+    run_cli("train", "logistic", "--train", file, "--out", tmp_path / "run")
+    for name in ("out.csv", "out.parquet"):
+        run_cli("predict", tmp_path / "run", file, "--id-columns=label", *flags, "--output", tmp_path / name)
+    found = pd.read_csv(tmp_path / "out.csv")
+    pd.testing.assert_frame_equal(found, pd.read_parquet(tmp_path / "out.parquet"), check_dtype=False)
+    assert found["predicted_label"].tolist() == found["label"].tolist() == frame["label"].tolist()
+
+
+@pytest.mark.parametrize("zone", [None, "UTC"])
+@pytest.mark.parametrize("unit", ["ms", "us", "ns"])
+def test_pandas_parses_timestamps_that_are_copied_as_ids(tmp_path, unit, zone):
+    times = pd.Timestamp("2020-01-01", tz=zone) + pd.to_timedelta([0, 3_600_000, 1500, 86_400_000], "ms")
+    pd.DataFrame({"time": times.as_unit(unit), "label": [0, 1, 0, 1], "x": range(4)}).to_parquet(tmp_path / "rows")
+    run_cli("train", "logistic", "--train", tmp_path / "rows", "--ignore=time", "--out", tmp_path / "run")
+    run_cli("predict", tmp_path / "run", tmp_path / "rows", "--id-columns=time", "--output", tmp_path / "out.csv")
+    assert pd.to_datetime(pd.read_csv(tmp_path / "out.csv")["time"]).tolist() == times.tolist()
+
+
+@pytest.mark.parametrize("is_partitioned", [False, True])
+def test_codes_with_leading_zeros_that_are_read_as_numbers_give_a_warning(tmp_path, is_partitioned):
+    frame = pd.DataFrame({"x": np.arange(30) % 4, "zip": ["02134", "10001", "94110"] * 10, "label": [0, 1, 0] * 10})
+    if is_partitioned:
+        frame.to_parquet(path := tmp_path / "rows", partition_cols=["zip"])
+    else:
+        frame.to_csv(path := tmp_path / "rows.csv", index=False)
+    with pytest.warns(UserWarning, match='column "zip" has values with leading zeros, such as 02134'):
+        dunlin.train("logistic", path, categorical="auto")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*leading zeros")
+        assert dunlin.train("logistic", path, categorical=["zip"]).metrics["train_accuracy"] == 1
+        assert dunlin.train("logistic", path, numeric=["zip"]).metrics["train_accuracy"] < 1
+
+
+def test_a_missing_column_that_is_a_directory_key_of_csv_files_is_explained(tmp_path):
+    model = dunlin.train("logistic", pd.DataFrame({"x": range(8), "city": ["a", "b"] * 4, "label": [0, 1] * 4}))
+    (tmp_path / "city=a").mkdir()
+    (tmp_path / "city=a/0.csv").write_text("x,label\n1,0\n")
+    with pytest.raises(ValueError, match='no column "city".*directory keys become columns only for Parquet'):
+        model.predict(tmp_path / "city=a/0.csv")
 
 
 def test_periods_are_not_copied_as_their_ordinals(tmp_path):

@@ -84,7 +84,7 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
         "low\t1\tlow\nhigh\t9\thigh\nlow\t2\tlow\n"
     );
     stdout(&dir, &format!("{predict} --labels --output out.csv"));
-    assert_eq!(dir.text("out.csv"), "007,low\n\"a,\nb\",high\n1e3,low\n");
+    assert_eq!(dir.text("out.csv"), "key,label\n007,low\n\"a,\nb\",high\n1e3,low\n");
     dir.run_line(&format!("{predict} --output out.csv.gz"))
         .assert_exit(2)
         .assert_error(&["cannot be written"]);

@@ -39,6 +39,8 @@ fn implicit_model_recommends_from_clicks() {
     let listed_users = dunlin(&dir, "recommend run --users users.txt --n 3").assert_exit(0);
     assert_eq!((items(&listed_users.out, "u1").len(), items(&listed_users.out, "u5").len()), (3, 3));
     assert_contains(&listed_users.err, "1 user not seen in training: zoe; use --new DATA");
+    dir.write("users.csv", "\u{feff}\"u1\"\r\n\"\"\r\nu5\r\n");
+    assert_eq!(dunlin(&dir, "recommend run --users users.csv --n 3").assert_exit(0).out, listed_users.out);
     for flags in ["--output clicks.tsv", "--seen later.tsv --output later.tsv", "--seen . --output later.tsv"]
     {
         dunlin(&dir, &format!("recommend run u0 {flags}")).assert_exit(2).assert_error(&["input file"]);

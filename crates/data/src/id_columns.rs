@@ -7,15 +7,18 @@ use crate::column_lookup;
 use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, directory_values};
 use crate::container::is_columnar;
 use crate::decode_errors::add_location;
+use crate::input::Input;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
 use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};
 use arrow_array::Array;
-use arrow_schema::DataType;
+use arrow_schema::{DataType, TimeUnit};
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_text::{Dialect, FieldSplitter};
 use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io::Read;
 use std::sync::{Arc, Mutex};
 
 /// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
@@ -220,11 +223,34 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
     names.iter().map(position).collect()
 }
 
-/// Returns the non-null IDs in Parquet or Arrow files with one column, or `None` if `source` has another kind of file.
+/// Returns the IDs in a text file with one per line, in standard input (`-`), or in Parquet or Arrow files with one column.
+/// It skips nulls and empty lines, and removes the quotes in a `.csv` file.
 ///
 /// # Errors
-/// Returns [`Error::Data`] if a file is damaged or has several columns.
-pub fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
+/// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged or has several columns.
+pub fn read_ids(source: &str) -> Result<Vec<String>> {
+    if let Some(ids) = read_columnar_ids(source)? {
+        return Ok(ids);
+    }
+    let reader: Box<dyn Read> = match source {
+        "-" => Box::new(std::io::stdin()),
+        _ => Box::new(File::open(source).map_err(Error::io(format!("cannot read {source}")))?),
+    };
+    let (mut input, mut ids) = (Input::new(source, reader)?, Vec::new());
+    let is_csv = source.to_ascii_lowercase().ends_with(".csv");
+    while let Some(line) = input.next_line()? {
+        let line = String::from_utf8_lossy(line);
+        let id = match line.trim().strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+            Some(quoted) if is_csv => quoted.trim().replace("\"\"", "\""),
+            _ => line.trim().into(),
+        };
+        ids.extend(Some(id).filter(|id| !id.is_empty()));
+    }
+    Ok(ids)
+}
+
+/// Returns the non-null IDs in Parquet or Arrow files with one column, or `None` if `source` has another kind of file.
+fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
     let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
     storage::table_formats::check(source, &files)?;
     let mut ids = Vec::new();
@@ -331,11 +357,30 @@ impl TextColumn {
             DataType::Dictionary(_, values) => values,
             other => other,
         };
+        let uniform = |text: String| match value_type {
+            DataType::Timestamp(unit, _) => pad_timestamp(text, *unit),
+            _ => text,
+        };
         Ok(Scalars::decode_if_scalar(column)?.map(|scalars| TextColumn {
-            values: (0..column.len()).map(|row| scalars.verbatim(row)).collect(),
+            values: (0..column.len()).map(|row| scalars.verbatim(row).map(uniform)).collect(),
             is_integer: value_type.is_integer() && *value_type != DataType::UInt64,
         }))
     }
+}
+
+/// Adds the zeros that the `text` of a timestamp omits, because pandas parses a column only if it has a single format.
+fn pad_timestamp(mut text: String, unit: TimeUnit) -> String {
+    let zeros = match unit {
+        TimeUnit::Second => "0000-00-00 00:00:00",
+        TimeUnit::Millisecond | TimeUnit::Microsecond => "0000-00-00 00:00:00.000000",
+        TimeUnit::Nanosecond => "0000-00-00 00:00:00.000000000",
+    };
+    // Years without four digits have other lengths.
+    if text.as_bytes().get(4) == Some(&b'-') {
+        let end = text.trim_end_matches("+00:00").len();
+        text.insert_str(end, zeros.get(end..).unwrap_or_default());
+    }
+    text
 }
 
 /// A recorder that follows the parser of a text table line by line.

@@ -108,7 +108,7 @@ pub use compat::*;
 pub use csv::match_spellings;
 pub use float_text::push_f32;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk, split_into_folds};
-pub use id_columns::{IdColumns, IdRows, read_columnar_ids};
+pub use id_columns::{IdColumns, IdRows, read_ids};
 pub use input_size::estimate_input_bytes;
 pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};

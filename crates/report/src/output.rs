@@ -1,7 +1,7 @@
 //! The destination of predictions and recommendations: standard output, or a text or Parquet file.
 
 use arrow_array::{ArrayRef, RecordBatch};
-use dunlin::data::check_overwrite;
+use dunlin::data::{check_overwrite, table_cell};
 use dunlin::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use parquet::arrow::ArrowWriter;
@@ -97,6 +97,16 @@ pub(crate) struct TextWriter<'a> {
 }
 
 impl TextWriter<'_> {
+    /// Returns whether the file is CSV, which has a header and the same columns as Parquet.
+    pub(crate) fn is_csv(&self) -> bool {
+        self.separator == b','
+    }
+
+    pub(crate) fn write_header(&mut self, names: &[impl AsRef<str>]) -> Result<()> {
+        let cells: Vec<_> = names.iter().map(|name| table_cell(name.as_ref(), self.separator)).collect();
+        self.write((cells.join(&char::from(self.separator).to_string()) + "\n").as_bytes())
+    }
+
     pub(crate) fn write(&mut self, text: &[u8]) -> Result<()> {
         self.out.write_all(text).map_err(Error::io(self.context))
     }

@@ -15,7 +15,7 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PredictionFormat {
-    /// All predicted values, separated by tabs or commas.
+    /// All predicted values. In CSV and Parquet files, the most likely label precedes them.
     Values,
     /// The most likely label.
     Labels,
@@ -103,11 +103,12 @@ impl<'a> PredictionFormatter<'a> {
         out: &mut TextWriter,
     ) -> Result<()> {
         let (PredictionInput { data, dropped_rows, mut ids }, separator) = (input, out.separator);
+        let is_csv = out.is_csv();
         let label_cells: Vec<_> = self.labels.iter().map(|label| table_cell(label, separator)).collect();
         let label_cell = |class: usize| label_cells.get(class).map_or(&[][..], |cell| cell.as_bytes());
         let encode = |row: usize, values: &[f32], line: &mut Vec<u8>| {
             match format {
-                PredictionFormat::Labels if separator == b',' => {
+                PredictionFormat::Labels if is_csv => {
                     line.extend_from_slice(label_cell(best_class(values).0))
                 }
                 PredictionFormat::Labels => {
@@ -127,24 +128,27 @@ impl<'a> PredictionFormatter<'a> {
                     self.push_values(&[score], separator, line);
                 }
                 PredictionFormat::Table | PredictionFormat::Values => {
+                    if is_csv && self.predicted.is_classification() {
+                        line.extend_from_slice(label_cell(best_class(values).0));
+                        line.push(separator);
+                    }
                     self.push_values(values, separator, line)
                 }
             }
             line.push(b'\n');
         };
-        let (mut needs_header, mut text) = (format == PredictionFormat::Table, Vec::new());
+        let mut needs_header =
+            format == PredictionFormat::Table || is_csv && format != PredictionFormat::Json;
+        let mut text = Vec::new();
         self.predictor.predict(&data, &encode, &mut |rows| {
             text.clear();
             if std::mem::take(&mut needs_header) {
-                let names = ids
-                    .iter()
-                    .flat_map(|ids| &ids.names)
-                    .map(|name| table_cell(name, separator).into_owned());
-                for name in names.chain(self.header(rows.width)) {
-                    text.extend(name.bytes().chain([separator]));
-                }
-                text.pop();
-                text.push(b'\n');
+                let id_names = ids.as_ref().map_or(&[][..], |ids| &ids.names);
+                let names = self
+                    .column_names(format, rows.width)
+                    .into_iter()
+                    .map(|name| distinct_name(name, id_names));
+                out.write_header(&Vec::from_iter(id_names.iter().cloned().chain(names)))?;
             }
             match &mut ids {
                 Some(ids) => push_with_ids(&rows, ids, (format, separator), &mut text)?,
@@ -184,12 +188,21 @@ impl<'a> PredictionFormatter<'a> {
         }
     }
 
-    /// Returns the column names of [`PredictionFormat::Table`].
-    fn header(&self, count: usize) -> Vec<String> {
-        match self.predicted {
-            Predicted::Classes => vec!["label".into(), "probability".into()],
-            Predicted::Margins => vec!["label".into(), "margin".into()],
-            _ => (0..count).map(|index| self.value_name(index, count)).collect(),
+    /// Returns the names of the columns for `count` predicted values, in a file that names them.
+    fn column_names(&self, format: PredictionFormat, count: usize) -> Vec<String> {
+        let kind = match self.predicted {
+            Predicted::Classes => "probability",
+            Predicted::Margins => "margin",
+            _ => return (0..count).map(|index| self.value_name(index, count)).collect(),
+        };
+        let name = |index: usize| match count == self.labels.len() {
+            true => format!("{kind}_{}", self.labels[index]),
+            false => self.value_name(index, count),
+        };
+        match format {
+            PredictionFormat::Labels => vec!["label".into()],
+            PredictionFormat::Table => vec!["label".into(), kind.into()],
+            _ => std::iter::once("label".into()).chain((0..count).map(name)).collect(),
         }
     }
 
@@ -222,6 +235,14 @@ impl<'a> PredictionFormatter<'a> {
         }
         object
     }
+}
+
+/// Returns the `name` of a column of predictions, with a prefix if an ID column has that name, as the true label may.
+fn distinct_name(mut name: String, id_names: &[String]) -> String {
+    while id_names.contains(&name) {
+        name.insert_str(0, "predicted_");
+    }
+    name
 }
 
 /// Returns the first class with the highest score, and that score.

@@ -33,12 +33,14 @@ impl<'a> Queries<'a> {
         ids
     }
 
-    /// Returns the name of the queries in JSON, and in Parquet, where `item` names the results.
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Queries::Users(_) => ("user", "user"),
-            Queries::Items(_) => ("item", "similar_to"),
-        }
+    /// Returns the name of the queries in JSON.
+    fn key(self) -> &'static str {
+        if let Queries::Users(_) = self { "user" } else { "item" }
+    }
+
+    /// Returns the columns of a CSV or Parquet file.
+    fn column_names(self) -> [&'static str; 4] {
+        [if let Queries::Users(_) = self { "user" } else { "similar_to" }, "item", "score", "rank"]
     }
 }
 
@@ -56,7 +58,12 @@ pub fn write(
     let lists = Lists { model, queries };
     Output::write(path, |output| match output {
         Output::Text(out) if is_json => rank(&mut |(query, items)| lists.write_json(query, &items, out)),
-        Output::Text(out) => rank(&mut |(query, items)| lists.write_lines(query, &items, out)),
+        Output::Text(out) => {
+            if out.is_csv() {
+                out.write_header(&queries.column_names())?;
+            }
+            rank(&mut |(query, items)| lists.write_lines(query, &items, out))
+        }
         Output::Parquet(out) => lists.write_parquet(rank, out),
     })
 }
@@ -73,18 +80,21 @@ impl Lists<'_> {
 
     fn write_json(&self, query: usize, items: &[ScoredItem], out: &mut TextWriter) -> Result<()> {
         let item = |scored| json!({"item": self.item_id(scored), "score": f32_to_json(scored.score)});
-        let (key, items): (_, Vec<_>) = (self.queries.names().0, items.iter().map(item).collect());
+        let (key, items): (_, Vec<_>) = (self.queries.key(), items.iter().map(item).collect());
         out.write(format!("{}\n", json!({key: self.queries.ids()[query], "items": items})).as_bytes())
     }
 
     fn write_lines(&self, query: usize, items: &[ScoredItem], out: &mut TextWriter) -> Result<()> {
         let (query, mut lines) = (table_cell(&self.queries.ids()[query], out.separator), Vec::new());
-        for scored in items {
+        for (scored, rank) in items.iter().zip(1..) {
             for cell in [&query, &table_cell(&self.item_id(scored), out.separator)] {
                 lines.extend_from_slice(cell.as_bytes());
                 lines.push(out.separator);
             }
             push_f32(&mut lines, scored.score);
+            if out.is_csv() {
+                lines.extend(format!(",{rank}").bytes());
+            }
             lines.push(b'\n');
         }
         out.write(&lines)
@@ -100,16 +110,14 @@ impl Lists<'_> {
         let query_type = IdType::of(query_ids.iter().chain(known_ids));
         let item_type = IdType::of(item_ids.iter());
         let mut write = |rows: &[(usize, i32, ScoredItem)]| {
-            let columns: [(&str, ArrayRef); 4] = [
-                (
-                    self.queries.names().1,
-                    query_type.to_array(rows.iter().map(|row| query_ids[row.0].clone())),
-                ),
-                ("item", item_type.to_array(rows.iter().map(|row| self.item_id(&row.2)))),
-                ("score", Arc::new(Float32Array::from_iter_values(rows.iter().map(|row| row.2.score)))),
-                ("rank", Arc::new(Int32Array::from_iter_values(rows.iter().map(|row| row.1)))),
+            let columns: [ArrayRef; 4] = [
+                query_type.to_array(rows.iter().map(|row| query_ids[row.0].clone())),
+                item_type.to_array(rows.iter().map(|row| self.item_id(&row.2))),
+                Arc::new(Float32Array::from_iter_values(rows.iter().map(|row| row.2.score))),
+                Arc::new(Int32Array::from_iter_values(rows.iter().map(|row| row.1))),
             ];
-            out.write(columns.map(|(name, values)| (name.into(), values, false)).into())
+            let names = self.queries.column_names().into_iter();
+            out.write(names.zip(columns).map(|(name, values)| (name.into(), values, false)).collect())
         };
         let mut rows = Vec::new();
         rank(&mut |(query, items)| {

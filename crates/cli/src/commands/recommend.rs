@@ -1,7 +1,7 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
 use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
-use dunlin::data::{LoadedData, ReadOptions, Reader, read_columnar_ids};
+use dunlin::data::{LoadedData, ReadOptions, Reader, read_ids};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
@@ -13,8 +13,7 @@ use dunlin_runtime::console::log_line;
 use dunlin_runtime::output_paths::stored_inputs;
 use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The maximum number of unknown users to name in a warning.
 const MAX_LISTED_USERS: usize = 10;
@@ -104,7 +103,7 @@ impl Recommend {
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            requested.extend(read_users(file)?);
+            requested.extend(read_ids(&file.to_string_lossy())?);
         }
         let Some(first) = requested.first() else {
             return Err(Error::Usage(
@@ -144,21 +143,6 @@ impl Recommend {
         log_data_warnings(file, &notes);
         Ok(by_user)
     }
-}
-
-/// Returns the IDs in the file that `--users` names.
-fn read_users(file: &Path) -> Result<Vec<String>> {
-    if let Some(users) = read_columnar_ids(&file.to_string_lossy())? {
-        return Ok(users);
-    }
-    let read_error = || Error::io(format!("cannot read {}", file.display()));
-    let input: Box<dyn Read> = match file.as_os_str() == "-" {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(file).map_err(read_error())?),
-    };
-    let lines: Vec<String> =
-        BufReader::new(input).lines().collect::<std::io::Result<_>>().map_err(read_error())?;
-    Ok(lines.iter().map(|line| line.trim()).filter(|user| !user.is_empty()).map(String::from).collect())
 }
 
 fn unknown_id_error(kind: &str, name: &str, known_ids: &[String]) -> Error {

@@ -1,12 +1,11 @@
 //! Writes predictions to a Parquet file with typed columns.
 
-use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class};
+use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class, distinct_name};
 use crate::output::{Column, ParquetWriter};
 use arrow_array::builder::StringBuilder;
 use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, StringArray};
-use dunlin::algorithm::metadata::Predicted;
+use dunlin::Result;
 use dunlin::data::IdRows;
-use dunlin::{Error, Result};
 use std::sync::Arc;
 
 /// The size of the encoded rows that are converted to columns together, and the limit for their IDs.
@@ -54,25 +53,6 @@ struct Batcher<'a> {
 }
 
 impl Batcher<'_> {
-    /// Returns the names of the columns that follow the IDs.
-    fn names(&self) -> Vec<String> {
-        let (formatter, width) = (self.formatter, self.width);
-        let kind = match formatter.predicted {
-            Predicted::Classes => "probability",
-            Predicted::Margins => "margin",
-            _ => return formatter.header(width),
-        };
-        let name = |index: usize| match width == formatter.labels.len() {
-            true => format!("{kind}_{}", formatter.labels[index]),
-            false => formatter.value_name(index, width),
-        };
-        match self.format {
-            PredictionFormat::Labels => vec!["label".into()],
-            PredictionFormat::Table => formatter.header(width),
-            _ => std::iter::once("label".into()).chain((0..width).map(name)).collect(),
-        }
-    }
-
     /// Returns the ID columns of the next `rows` rows, or of fewer if the IDs are long.
     fn id_columns(&mut self, rows: usize) -> Result<Vec<Column>> {
         let Some(ids) = &mut self.ids else { return Ok(Vec::new()) };
@@ -103,15 +83,11 @@ impl Batcher<'_> {
 
     /// Writes and removes the first pending rows.
     fn write_batch(&mut self, out: &mut ParquetWriter) -> Result<()> {
-        let (names, formatter, saved_model) =
-            (self.names(), self.formatter, self.formatter.predictor.model());
+        let (formatter, saved_model) = (self.formatter, self.formatter.predictor.model());
+        let names = formatter.column_names(self.format, self.width);
         let stride = names.len();
         let mut columns = self.id_columns(self.pending.len() / (4 * stride))?;
-        if let Some((name, ..)) = columns.iter().find(|(name, ..)| names.contains(name)) {
-            return Err(Error::Usage(format!(
-                "--id-columns {name}: the predictions have a column of that name; omit it, or write text instead of Parquet"
-            )));
-        }
+        let id_names = self.ids.as_ref().map_or(&[][..], |ids| &ids.names);
         let end = columns.first().map_or(self.pending.len(), |(_, ids, _)| 4 * stride * ids.len());
         for (index, name) in names.into_iter().enumerate() {
             let words = self.pending[..end].as_chunks::<4>().0[index..].iter().step_by(stride);
@@ -133,7 +109,7 @@ impl Batcher<'_> {
             } else {
                 Arc::new(Float32Array::from_iter_values(values))
             };
-            columns.push((name, array, false));
+            columns.push((distinct_name(name, id_names), array, false));
         }
         self.pending.drain(..end);
         out.write(columns)
