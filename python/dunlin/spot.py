@@ -186,7 +186,7 @@ def train(
     from ._spot import allocator, devices, paging
     from ._spot.building import build_model
     from ._spot.data_plane import check_backend
-    from ._spot.dataset_digest import checkpoint_digest, reproducible_digest
+    from ._spot.dataset_digest import checkpoint_digest, reproducible_digest, scan
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
@@ -312,6 +312,9 @@ def train(
             model.ties.share()
         else:
             cleanup.enter_context(allocator.outside_heap())
+        is_compared = rendezvous is not None or out is not None
+        # Workers skip the checks, whose passes may grow a table, so the fingerprint comes first.
+        fingerprint = take_fingerprint(model, micro_batch, settings, scans=False) if is_compared else None
         plan = prepare(
             model,
             layers,
@@ -323,9 +326,9 @@ def train(
             has_copy=has_copy,
             optimizer=optimizer,
         )
-        is_compared = rendezvous is not None or out is not None
         digest = reproducible_digest(model) if is_compared else checkpoint_digest(model)
-        fingerprint = take_fingerprint(model, micro_batch, settings, scans=bool(rendezvous)) if is_compared else None
+        if fingerprint and rendezvous:
+            fingerprint.digests = scan(model)
         if fingerprint and (scanned := max(fingerprint.digests, default=samples)) < samples:
             hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
