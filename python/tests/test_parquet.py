@@ -236,7 +236,7 @@ def test_a_missing_column_that_is_a_directory_key_of_csv_files_is_explained(tmp_
     model = dunlin.train("logistic", pd.DataFrame({"x": range(8), "city": ["a", "b"] * 4, "label": [0, 1] * 4}))
     (tmp_path / "city=a").mkdir()
     (tmp_path / "city=a/0.csv").write_text("x,label\n1,0\n")
-    with pytest.raises(ValueError, match='no column "city".*directory keys become columns only for Parquet'):
+    with pytest.raises(ValueError, match=r'no column "city".*directory keys become columns only for Parquet'):
         model.predict(tmp_path / "city=a/0.csv")
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes
 from .hidden_state import HiddenStateCheck
-from .inert_state import are_statistics, without_grown_tables
+from .inert_state import are_statistics, without_tables
 from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
@@ -30,15 +30,17 @@ _MAX_INTERVAL = 64
 _MAX_KINDS = 32
 #: The factor by which an effect must exceed the difference between two repetitions.
 _MIN_NOISE_RATIO = 10
+#: The number of times that it must do so if passes are random, because a single loss can do so by chance.
+_NOISY_TRIALS = 8
 _MAX_NAMES = 3
 
 
 class LocalStateCheck:
     """One process's check.
 
-    It samples the micro-batches, most densely after a variable has first changed. If it `is_strict`, it also covers
-    every micro-batch of a stage whose state is not `inert_state`.
-    A module's own random generator counts as state only in an `exact` run.
+    It samples the micro-batches, most densely after a variable has first changed. If it `is_strict` and `exact`,
+    it also covers every micro-batch of a stage whose state is not `inert_state`. A module's own random generator
+    counts as state only in an `exact` run.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class LocalStateCheck:
         """Sees a micro-batch before a layer can change it in place, and updates `finding`."""
         if self._checks_hidden_state:
             self._hidden_state.observe(batch)
-        if self._is_strict and self.finding is None and self._may_have_rare_effect(states, batch):
+        if self._is_strict and self._exact and self.finding is None and self._may_have_rare_effect(states, batch):
             self.run(states, batch, batch.stage)
 
     def layers_to_check(self, states: list[ModuleState], batch: StageBatch, outputs: Any) -> range:
@@ -113,15 +115,18 @@ class LocalStateCheck:
     def _may_have_rare_effect(self, states: list[ModuleState], batch: StageBatch) -> bool:
         changes, writes = self._local_state(states)
         attributes = (change.entry.as_write()._replace(name=change.name) for change in changes)
-        variables = without_grown_tables([*attributes, *writes])
+        running = {change.name for change in changes} - {change.name for change in self._rare(changes)}
+        variables = without_tables([*attributes, *writes], running)
         names = {variable.name for variable in variables}
         if not self._is_exhaustive and not names <= self._tested:
             self._tested |= names
             self._is_exhaustive = not are_statistics(self._model, batch, variables)
             if self._is_exhaustive:
                 warnings.warn(
-                    f"later passes may depend on {_list(sorted(names))}, which only this worker has changed. Checking "
-                    "that for every micro-batch doubles its time; use a persistent buffer, or pass strict=False",
+                    f"later passes may depend on {_list(sorted(names))}, which a pass has changed outside persistent "
+                    "buffers. Every micro-batch is now checked for that, so steps take at least twice as long. Keep "
+                    "such state in a persistent buffer, or pass strict=False, which makes all differences from plain "
+                    "PyTorch warnings",
                     stacklevel=1,
                 )
         return self._is_exhaustive and bool(variables)
@@ -136,12 +141,15 @@ class LocalStateCheck:
         return [change for change in changes if change.label not in self._model.running_attributes]
 
     def _has_effect(self, outputs: Callable[[bool], list[Tensor]]) -> bool:
-        # A pass can fail if a reverted table no longer matches a length that is stored elsewhere.
-        with suppress(Exception):
+        def exceeds_noise() -> bool:
             current = outputs(False)
             effect = relative_difference(current, outputs(True))
-            if effect > tolerance(self._model, current):
-                return effect > _MIN_NOISE_RATIO * relative_difference(current, outputs(False))
+            is_large = effect > tolerance(self._model, current)
+            return is_large and effect > _MIN_NOISE_RATIO * relative_difference(current, outputs(False))
+
+        # A pass can fail if a reverted table no longer matches a length that is stored elsewhere.
+        with suppress(Exception):
+            return all(exceeds_noise() for _ in range(1 if self._exact else _NOISY_TRIALS))
         return False
 
     def _describe(self, changes: list[Change], writes: list[Write]) -> str:

@@ -20,6 +20,11 @@ from .references import MISSING
 
 #: The types that count as dicts. Other subclasses may run code when they are read.
 DICT_TYPES = (dict, defaultdict, OrderedDict, Counter)
+#: Code reaches these through bound methods, as after `from random import random`.
+_GLOBAL_GENERATORS = (
+    torch.default_generator,
+    *(getattr(module.random, "__self__", None) for module in (random, np.random)),
+)
 
 
 class Write(NamedTuple):
@@ -134,7 +139,9 @@ def watch_array(name: str, live: NDArray[Any]) -> Watcher:
 
 
 def watch_generator(name: str, live: Any) -> Watcher | None:
-    """Watches `live` if it is a random generator."""
+    """Watches `live` if it is a random generator, other than the global ones, which are seeded for every pass."""
+    if any(live is generator for generator in _GLOBAL_GENERATORS):
+        return None
     watch = partial(ValueWatcher, name, is_same=_is_same_generator_state, is_generator=True)
     if type(live) is torch.Generator or type(live) is np.random.RandomState:
         return watch(live.get_state, live.set_state)

@@ -1,5 +1,7 @@
 """`spot.train` must report state that stays in one process and affects training, and leave harmless state alone."""
 
+import json
+import random
 import sys
 from collections import defaultdict
 from types import SimpleNamespace
@@ -7,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from dunlin._spot.dependencies import find_dependencies
 from dunlin._spot.fingerprint import take_fingerprint
 from dunlin._spot.local_state_check import LocalStateCheck
 from dunlin._spot.replica import Replica
@@ -281,33 +284,74 @@ class OutlierClip(nn.Module):
 
 
 class RareLatch(nn.Module):
-    """A layer that limits its input from its fourth pass on."""
+    """A layer that limits outliers once it has seen a fairly large input."""
 
     def __init__(self):
         super().__init__()
         self.is_on = False
-        self.register_buffer("steps", torch.tensor(0))
 
     def forward(self, x):
         """Sets the flag if necessary."""
-        self.steps += 1
-        self.is_on |= bool(self.steps == 4)
-        return x.clamp(max=20 if self.is_on else 1e9)
+        limit, self.is_on = 100 if self.is_on else 1e9, self.is_on or bool(x.abs().max() > 3)
+        return x.clamp(max=limit)
+
+
+class Imputing(nn.Module):
+    """A layer that replaces outliers with a running mean."""
+
+    def __init__(self, is_in_place):
+        super().__init__()
+        self.is_in_place, self.mean, self.linear = is_in_place, torch.zeros(8), nn.Linear(8, 8)
+
+    def forward(self, x):
+        """Updates the mean."""
+        x = torch.where(x.abs() > 50, self.mean.clone(), x)
+        mean = x.detach().mean(0)
+        self.mean = self.mean.lerp_(mean, 0.1) if self.is_in_place else self.mean.lerp(mean, 0.1)
+        return self.linear(x)
+
+
+class Periodic(nn.Module):
+    """A layer that halves its input in every 23rd pass."""
+
+    def __init__(self):
+        super().__init__()
+        self.passes = torch.tensor(0)
+
+    def forward(self, x):
+        """Counts the pass."""
+        self.passes += 1
+        return x * (0.5 if self.passes % 23 == 0 else 1.0)
+
+
+class Logging(nn.Module):
+    """A layer that keeps statistics of several types, and draws from a global generator."""
+
+    def __init__(self):
+        super().__init__()
+        self.total, self.latest, self.draw = np.zeros(8), {}, random.random
+
+    def forward(self, x):
+        """Updates them."""
+        self.total = self.total + x.detach().numpy().mean(0)
+        self.latest = {"name": "input", "shape": x.shape, "std": x.std().item()}
+        return x * self.draw()
 
 
 def with_one_outlier(layer):
-    """Returns a problem of 28 steps in which one sample of step 21 is far larger than the others."""
+    """Returns a problem of 28 steps with a large sample in step 4 and a far larger one in step 21."""
     task = classifier(layer, global_batch=2, micro_batches=1)
     inputs = torch.randn(56, 6)
+    inputs[9] = 4
     inputs[43] *= 1000
     task.data = torch.utils.data.TensorDataset(inputs, torch.randint(4, (56,)))
     return task
 
 
-def finding_of_a_strict_worker(task):
+def finding_of_a_strict_worker(task, exact=True):
     model = build(task)
-    take_fingerprint(model, 2, {"exact": True})
-    check = LocalStateCheck(model, exact=True, is_strict=True, checks_hidden_state=False, total_steps=100)
+    find_dependencies(model, 2)
+    check = LocalStateCheck(model, exact=exact, is_strict=True, checks_hidden_state=False, total_steps=100)
     replica = Replica(model, local_state_check=check)
     for step, samples in enumerate(np.arange(len(task.data), dtype=np.uint32).reshape(-1, 2)):
         replica.forward((step, 0, samples, 1.0), 0, len(model), None, False)
@@ -315,18 +359,57 @@ def finding_of_a_strict_worker(task):
     return check.finding
 
 
-@pytest.mark.parametrize(("layer", "name"), [("clip", "peak"), ("latch", "is_on")])
-def test_an_effect_on_a_single_micro_batch_ends_a_run_with_workers(layer, name):
-    errors = launch(__file__, layer, workers=1, status=1).stderr
-    assert f"later passes may depend on layers[1].{name}" in errors
-    assert f"a forward pass has changed layers[1].{name}, which affects later passes" in errors
+def test_an_effect_on_a_single_micro_batch_ends_a_run_with_workers():
+    errors = launch(__file__, "outlier", workers=1, status=1).stderr
+    assert "a forward pass has changed layers[1].peak, which affects later passes" in errors
+
+
+@pytest.mark.parametrize(
+    ("layer", "name"),
+    [(RareLatch, "is_on"), (Periodic, "passes"), (lambda: Imputing(False), "mean"), (lambda: Imputing(True), "mean")],
+)
+def test_state_with_a_rare_effect_is_checked_in_every_micro_batch(layer, name):
+    with pytest.warns(UserWarning, match=rf"later passes may depend on layers\[1\]\.{name}"):
+        assert f"has changed layers[1].{name}" in finding_of_a_strict_worker(with_one_outlier(layer()))
 
 
 @pytest.mark.filterwarnings("error:later passes may depend")
-def test_statistics_and_growing_tables_are_not_checked_in_every_micro_batch():
-    tables = [program(layer(), LENGTHS, is_inside=True) for layer in HARMLESS if layer is not TableInList]
-    for task in [with_one_outlier(OutlierClip(clips=False)), *tables]:
+def test_statistics_and_tables_are_not_checked_in_every_micro_batch():
+    tables = [program(layer(), LENGTHS, True) for layer in [*HARMLESS, FilledBuffer] if layer is not TableInList]
+    for task in [with_one_outlier(OutlierClip(clips=False)), with_one_outlier(Logging()), *tables]:
         assert finding_of_a_strict_worker(task) is None
+
+
+def test_noise_is_not_mistaken_for_an_effect():
+    class Reseeding(nn.Module):
+        def forward(self, x):
+            self.seed = torch.seed()
+            return x + torch.randn(())
+
+    def loss(output, _):
+        return output.mean()
+
+    # Each micro-batch has a new shape, which triggers a check, and the only output is a scalar.
+    data = [(torch.ones(length, 1), 0) for length in range(1, 33) for _ in range(2)]
+    for _ in range(3):
+        model = nn.Sequential(nn.Sequential(nn.Linear(1, 1), Reseeding(), nn.Flatten(), nn.AdaptiveAvgPool1d(1)))
+        assert finding_of_a_strict_worker(Program(model, loss, data), exact=False) is None
+
+
+def xglm():
+    """Returns a problem whose table of positions grows only after the first micro-batches."""
+    from transformers import XGLMConfig, XGLMForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 32, "d_model": 8, "ffn_dim": 8, "num_layers": 2, "attention_heads": 2}
+    model = XGLMForCausalLM(XGLMConfig(**sizes, max_position_embeddings=8, dropout=0, attention_dropout=0))
+    data = [(tokens, tokens) for length in (5, 20, 12, 20) for tokens in torch.randint(3, 32, (4, length))]
+    return Program(model, lambda out, y: F.cross_entropy(out.logits.mT, y), data, global_batch=4, micro_batches=2)
+
+
+def test_workers_are_admitted_although_the_startup_checks_have_grown_a_table():
+    losses = json.loads(launch(__file__, "xglm", workers=2).stdout.splitlines()[-1])
+    torch.testing.assert_close(losses, xglm().train_plain(), rtol=1e-5, atol=1e-5)
 
 
 class LateBuffer(nn.Module):
@@ -339,8 +422,10 @@ class LateBuffer(nn.Module):
         return x + self.offset
 
 
-if __name__ == "__main__" and sys.argv[1] in ("clip", "latch"):
-    with_one_outlier(OutlierClip(clips=True) if sys.argv[1] == "clip" else RareLatch()).train()
+if __name__ == "__main__" and sys.argv[1] == "outlier":
+    with_one_outlier(OutlierClip(clips=True)).train()
+elif __name__ == "__main__" and sys.argv[1] == "xglm":
+    print(xglm().train())
 elif __name__ == "__main__":
     # The workers must be admitted although they describe `LateBuffer` after fewer passes than the leader.
     classifier(Halved(), LateBuffer()).train(strict=sys.argv[1] == "True")
