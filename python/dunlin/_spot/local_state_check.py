@@ -30,8 +30,8 @@ _MAX_INTERVAL = 64
 _MAX_KINDS = 32
 #: The factor by which an effect must exceed the difference between two repetitions.
 _MIN_NOISE_RATIO = 10
-#: The number of times that it must do so if passes are random, because a single loss can do so by chance.
-_NOISY_TRIALS = 8
+#: The number of times that it must do so, because a random loss can do so by chance.
+_TRIALS = 8
 _MAX_NAMES = 3
 
 
@@ -52,8 +52,8 @@ class LocalStateCheck:
         self._shapes: set[Hashable] = set()
         self._graph_sizes: set[Hashable] = set()
         self._micro_batches = 0
-        #: The variables that `are_statistics` has tested, and whether it has failed.
-        self._tested: set[str] = set()
+        #: The sets of variables that `are_statistics` has tested, and whether it has failed.
+        self._tested: set[Hashable] = set()
         self._is_exhaustive = False
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
@@ -117,9 +117,8 @@ class LocalStateCheck:
         attributes = (change.entry.as_write()._replace(name=change.name) for change in changes)
         running = {change.name for change in changes} - {change.name for change in self._rare(changes)}
         variables = without_tables([*attributes, *writes], running)
-        names = {variable.name for variable in variables}
-        if not self._is_exhaustive and not names <= self._tested:
-            self._tested |= names
+        names = frozenset(variable.name for variable in variables)
+        if names and not self._is_exhaustive and _add_if_new(self._tested, names):
             self._is_exhaustive = not are_statistics(self._model, batch, variables)
             if self._is_exhaustive:
                 warnings.warn(
@@ -149,7 +148,7 @@ class LocalStateCheck:
 
         # A pass can fail if a reverted table no longer matches a length that is stored elsewhere.
         with suppress(Exception):
-            return all(exceeds_noise() for _ in range(1 if self._exact else _NOISY_TRIALS))
+            return all(exceeds_noise() for _ in range(_TRIALS))
         return False
 
     def _describe(self, changes: list[Change], writes: list[Write]) -> str:
