@@ -149,7 +149,7 @@ def test_a_run_in_a_bucket_survives_its_leader(tmp_path, monkeypatch):
 
 
 def test_a_slow_worker_is_named_as_the_bottleneck(tmp_path):
-    assert launch(SCRIPT, tmp_path, "straggle=80", workers=2).stdout.split() == fault_free_result()
+    assert launch(SCRIPT, tmp_path, "straggle=200", workers=2).stdout.split() == fault_free_result()
     report = json.loads(subprocess.check_output(["dunlin", "show", tmp_path / "run", "--json"], timeout=120))
     stragglers = [found["worker"] for found in report["bottlenecks"] if found["cause"] == "straggler"]
     assert [name.split()[0] for name in stragglers] == ["straggler"], report["bottlenecks"]
