@@ -13,8 +13,8 @@ use std::sync::Arc;
 use crate::history::{Commit, History};
 use crate::model::TrainingSpec;
 
-/// The channel of all pipeline messages.
-pub(crate) const CHANNEL: Channel = Channel::USER;
+/// The channel of all pipeline messages. The model keeps the received tensors, so it would have to copy pooled ones.
+pub(crate) const CHANNEL: Channel = Channel::UNPOOLED;
 
 /// A leader's tenure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -42,19 +42,17 @@ def describe(value: Any, collected: list[Tensor]) -> Any:
 
 def construct(structure: Any, make_tensor: Callable[[torch.dtype, list[int], bool], Tensor]) -> Any:
     """Reverses `describe`. `make_tensor` gets the type, shape and `requires_grad` of each tensor in order."""
-
-    def build(node: Any) -> Any:
-        if not isinstance(node, list):
-            return node
-        name, content = node
-        if isinstance(content, dict):
-            return rebuild(_CONTAINERS.get(name, dict), {build(key): build(item) for key, item in content["items"]})
-        if name != "tensor":
-            return rebuild(_CONTAINERS.get(name, list), [build(item) for item in content])
+    if not isinstance(structure, list):
+        return structure
+    name, content = structure
+    if name == "tensor":
         dtype, shape, requires_grad = content
         return make_tensor(getattr(torch, dtype), shape, requires_grad)
-
-    return build(structure)
+    # A recursive closure would form a reference cycle, which keeps the message of `unpack` until a garbage collection.
+    if isinstance(content, dict):
+        items = {construct(key, make_tensor): construct(item, make_tensor) for key, item in content["items"]}
+        return rebuild(_CONTAINERS.get(name, dict), items)
+    return rebuild(_CONTAINERS.get(name, list), [construct(item, make_tensor) for item in content])
 
 
 def pack(value: Any) -> Bytes:

@@ -1,10 +1,12 @@
 """The measures that limit the memory of a process, none of which may change a result."""
 
+import gc
 import multiprocessing
 import os
 import resource
 import sys
 import tempfile
+import weakref
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -86,6 +88,21 @@ def test_the_sum_of_an_embeddings_gradients_stays_sparse():
     assert sum(map(len, table.encode())) < 4 * 10 * WIDTH
     assert table.flatten().view(ROWS, WIDTH).any(1).nonzero().flatten().tolist() == list(range(8))
     assert replica.sparse_gradient_bytes() == [4 * ROWS * WIDTH, 0]
+
+
+def test_received_activations_are_freed_without_a_garbage_collection():
+    first, second = Replica(embedding_model()), Replica(embedding_model())
+    batch = 0, 0, np.arange(8, dtype=np.uint32), 1.0
+    message = np.concatenate(first.forward(batch, 0, 1, None, False).encode())
+    gc.disable()
+    try:
+        second.forward(batch, 1, 2, Vector.decode(message), False)
+        message = weakref.ref(message)
+        assert message() is not None
+        second.backward((0, 0, 1.0), 1, 2, None)
+        assert message() is None
+    finally:
+        gc.enable()
 
 
 def test_the_norm_for_clipping_does_not_copy_the_gradient():
