@@ -69,16 +69,20 @@ class Checksums:
                 if self._has_copy
                 else self._first_reports.setdefault(index, (remote_platform, (remote_sum, remote_values)))
             )
-            has_half = any(map(is_half, self._model.parameters[index]))
-            limit = (_MAX_HALF_DRIFT if has_half else _MAX_DRIFT) * local_values.norm()
-            has_drifted = local_values.shape != remote_values.shape or (local_values - remote_values).norm() > limit
-            if has_drifted or (self._exact and remote_platform == local_platform and remote_sum != local_sum):
+            has_other_bits = self._exact and remote_platform == local_platform and remote_sum != local_sum
+            if has_other_bits or self._has_drifted(index, local_values, remote_values):
                 reference = "the leader's" if self._has_copy else "another worker's"
                 return (
                     f"its copy of {self._model.label(index)} has diverged from {reference}. Use the same schedule and "
                     "optimizer on every host, and do not modify parameters outside the optimizer"
                 )
         return None
+
+    def _has_drifted(self, index: int, local: Tensor, remote: Tensor) -> bool:
+        if local.equal(remote):
+            return False
+        limit = (_MAX_HALF_DRIFT if any(map(is_half, self._model.parameters[index])) else _MAX_DRIFT) * local.norm()
+        return local.shape != remote.shape or bool((local - remote).norm() > limit)
 
     def _layer_checksum(self, index: int) -> tuple[int, Tensor]:
         if index not in self._cache:
