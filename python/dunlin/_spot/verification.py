@@ -301,11 +301,28 @@ class _Reference:
         if self.is_random:  # the effect of randomness must not be mistaken for rounding noise
             return []
         with self.mode():
-            return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
+            steps = [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
+        # oneDNN sums the gradient of a convolution's bias serially. On large images, that has an error of 0.1%, which
+        # depends on the batch size but hardly on the weights.
+        modules = nn.ModuleList(self._model.layers).modules()
+        if any(isinstance(module, nn.modules.conv._ConvNd) for module in modules) and not self.is_low_precision:
+            with self.mode(), _without_onednn():
+                steps.append(_plain_step(self._model, self._samples))
+        return steps
 
     def mode(self) -> AbstractContextManager[ComparisonMode | None]:
         """Returns the context for any step that is compared with this one."""
         return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
+
+
+@contextmanager
+def _without_onednn() -> Iterator[None]:
+    backend: Any = torch.backends.mkldnn
+    was_enabled, backend.enabled = backend.enabled, False
+    try:
+        yield
+    finally:
+        backend.enabled = was_enabled
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:

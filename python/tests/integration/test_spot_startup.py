@@ -12,7 +12,7 @@ import torch
 from dunlin._spot.model import Model
 from dunlin._spot.startup import prepare
 from optimizer_support import ScheduleFreeSgd
-from spot_support import assert_matches_plain, classifier
+from spot_support import Program, assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
@@ -233,6 +233,15 @@ def test_batch_normalization_outside_the_standard_layers_is_a_warning():
         classifier(Apply(normalize)).train(steps=1)
     with pytest.warns(UserWarning, match="the loss computes batch normalization statistics"):
         classifier(loss=lambda x, y: F.cross_entropy(normalize(x), y)).train(steps=1)
+
+
+def test_rounding_in_the_bias_gradient_of_large_images_is_not_a_difference():
+    def make():
+        model = nn.Sequential(nn.Conv2d(3, 4, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
+        data = torch.utils.data.TensorDataset(torch.randn(64, 3, 128, 128), torch.arange(64) % 4)
+        return Program(model, nn.CrossEntropyLoss(), data, global_batch=32, micro_batches=8)
+
+    assert_matches_plain(make, state_rtol=1e-3)
 
 
 def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
