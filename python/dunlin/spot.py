@@ -271,6 +271,13 @@ def train(
             check_backend(data_plane, model.device)
         # In one process, callbacks and step hooks may change any state on purpose.
         checks_hidden_state = exact and (is_worker or not (callbacks or any(script_hooks(optimizer))))
+        local_state_check = LocalStateCheck(
+            model,
+            exact=exact,
+            is_strict=strict and is_worker,
+            checks_hidden_state=checks_hidden_state,
+            total_steps=total,
+        )
         make_replica = partial(
             Replica,
             model,
@@ -278,13 +285,7 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(
-                model,
-                exact=exact,
-                is_strict=strict and is_worker,
-                checks_hidden_state=checks_hidden_state,
-                total_steps=total,
-            ),
+            local_state_check=local_state_check,
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.
@@ -294,13 +295,16 @@ def train(
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
             probed = take_fingerprint(model, micro_batch, settings)
+            probed.digests = scan(model)
             allocator.release_free_memory()  # a stage may never reuse what the passes through all layers have freed
             worker = make_replica(
                 fingerprint=probed,
                 budget=allocator.MemoryBudget(memory * 2**30) if memory else None,
                 stage_memory_mib=None if memory else int(1024 * memory_gib),
             )
-            sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
+            status = run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model))
+            local_state_check.finish()
+            sys.exit(status)
         has_copy = keeps_copy(
             model, leader_copy, has_run_directory=out is not None, has_callbacks=bool(callbacks), optimizer=optimizer
         )
@@ -314,7 +318,7 @@ def train(
             cleanup.enter_context(allocator.outside_heap())
         is_compared = rendezvous is not None or out is not None
         # Workers skip the checks, whose passes may grow a table, so the fingerprint comes first.
-        fingerprint = take_fingerprint(model, micro_batch, settings, scans=False) if is_compared else None
+        fingerprint = take_fingerprint(model, micro_batch, settings) if is_compared else None
         plan = prepare(
             model,
             layers,
@@ -375,6 +379,7 @@ def train(
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
             leader_copy=has_copy,
         )
+        local_state_check.finish()
         if completed is not None and (completed >= total or hooks.has_stopped_early):
             leader.check_trained_model(completed)
     if completed is None:

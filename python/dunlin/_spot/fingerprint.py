@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from .._tensor_summary import norm_and_projection, synthetic_values
 from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
-from .dataset_digest import scan
 from .divergence import platform_of
 from .external_state import ExternalState, discarding_memoized, preserved
 from .gradients import hooks
@@ -162,10 +161,9 @@ class _ConstantRecorder(Interceptor):
         return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
 
 
-def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, scans: bool = True) -> Fingerprint:
-    """Describes the model, the dataset and `settings`. Unless it `scans` the dataset, it reads only one micro-batch."""
-    digests = scan(model) if scans else {}
-    result = Fingerprint(platform_of(model.device), digests, {})
+def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
+    """Describes the model, the dataset and `settings`. It reads one micro-batch, and leaves `digests` empty."""
+    result = Fingerprint(platform_of(model.device), {}, {})
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.

@@ -20,7 +20,7 @@ from .repeated_pass import StageBatch, relative_difference, tolerance, undone
 from .watchers import Write
 
 #: The numbers of steps after which a process runs the passes. It continues at multiples of the last, and also runs
-#: them before the last step of the run and before it changes its stage.
+#: them before the last step of the run, before it changes its stage, and if it stops earlier.
 _SCHEDULE = (1, 8, 32, 128)
 
 

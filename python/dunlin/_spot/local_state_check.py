@@ -55,8 +55,22 @@ class LocalStateCheck:
         #: The sets of variables that `are_statistics` has tested, and whether it has failed.
         self._tested: set[Hashable] = set()
         self._is_exhaustive = False
+        #: Whether `before_forward` has checked the current micro-batch.
+        self._is_checked = False
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
+        self._is_reported = False
+
+    def report(self) -> str | None:
+        """Returns `finding` for a report to the leader."""
+        self._is_reported = self.finding is not None
+        return self.finding
+
+    def finish(self) -> None:
+        """Checks the steps since the last check, and warns of a finding for which no further report will be sent."""
+        self.set_stage(range(0))
+        if self.finding is not None and not self._is_reported:
+            warnings.warn(self.finding, stacklevel=3)
 
     def set_stage(self, stage: range) -> None:
         """Notes the layers that this process keeps, before it releases the others, and updates `finding`."""
@@ -70,7 +84,9 @@ class LocalStateCheck:
         """Sees a micro-batch before a layer can change it in place, and updates `finding`."""
         if self._checks_hidden_state:
             self._hidden_state.observe(batch)
-        if self._is_strict and self._exact and self.finding is None and self._may_have_rare_effect(states, batch):
+        is_enabled = self._is_strict and self._exact and self.finding is None
+        self._is_checked = is_enabled and self._may_have_rare_effect(states, batch)
+        if self._is_checked:
             self.run(states, batch, batch.stage)
 
     def layers_to_check(self, states: list[ModuleState], batch: StageBatch, outputs: Any) -> range:
@@ -79,7 +95,7 @@ class LocalStateCheck:
         if self.finding is not None or not (changes or writes):
             return range(0)
         names = {change.name for change in changes} | {write.name for write in writes[:_MAX_KINDS]}
-        if not names <= self._names:
+        if has_new_variables := not names <= self._names:
             self._names, self._shapes, self._graph_sizes, self._micro_batches = self._names | names, set(), set(), 0
         self._micro_batches += 1
         has_new_shapes = _add_if_new(self._shapes, tuple(tensor.shape for tensor in tensors(batch.inputs)))
@@ -87,8 +103,11 @@ class LocalStateCheck:
         is_power_of_two = self._micro_batches.bit_count() == 1
         is_routine = is_power_of_two or self._micro_batches % _MAX_INTERVAL == 0
         if is_power_of_two and (writes or self._rare(changes)):
-            return range(batch.stage.start, len(self._model))
-        return batch.stage if has_new_shapes or has_new_branch or is_routine else range(0)
+            layers = range(batch.stage.start, len(self._model))
+        else:
+            layers = batch.stage if has_new_shapes or has_new_branch or is_routine else range(0)
+        is_redundant = self._is_checked and layers == batch.stage and not has_new_variables
+        return range(0) if is_redundant else layers
 
     def run(self, states: list[ModuleState], batch: StageBatch, layers: range) -> None:
         """Checks a micro-batch through `layers`, which start with its stage, and updates `finding`."""

@@ -244,7 +244,7 @@ class Replica:
             check.run(snapshot.modules, in_flight.batch, in_flight.checked_layers)
         self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.batch.step, self._monitor_state) if loss and lane == 0 else None)
-        self._report += [snapshot.changed_caches(), check and check.finding]
+        self._report += [snapshot.changed_caches(), check and check.report()]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 

@@ -39,9 +39,9 @@ COUNTERS = {
 }
 
 
-def train_with_warmup(name, passes):
+def train_with_warmup(name, passes, **options):
     counter = COUNTERS[name]()
-    return classifier(Shift(lambda _: counter() > passes)).train(micro_batches=8, steps=33)
+    return classifier(Shift(lambda _: counter() > passes)).train(micro_batches=8, steps=33, **options)
 
 
 @pytest.mark.parametrize("name", COUNTERS)
@@ -66,6 +66,13 @@ def test_a_change_shortly_before_the_end_is_reported(samples):
 
 def test_it_is_an_error_with_workers():
     assert "no longer give the same output" in launch(__file__, "iterator", workers=1, status=1).stderr
+
+
+@pytest.mark.parametrize(("last_step", "has_changed"), [(10, False), (25, True)])
+def test_a_change_shortly_before_an_early_stop_is_reported(last_step, has_changed):
+    stderr = launch(__file__, "iterator", last_step, workers=1).stderr
+    assert "stopping, because" in stderr
+    assert ("no longer give the same output" in stderr) == has_changed
 
 
 @pytest.mark.parametrize("text", ["", "x"])
@@ -168,7 +175,9 @@ def test_a_stored_view_is_an_error_with_workers():
 
 
 if __name__ == "__main__":
-    if sys.argv[1] in COUNTERS:
+    if len(sys.argv) > 2:
+        train_with_warmup(sys.argv[1], 150, callbacks=[lambda progress: progress.step >= int(sys.argv[2])])
+    elif sys.argv[1] in COUNTERS:
         train_with_warmup(sys.argv[1], 150)
     else:
         classifier(Viewing(sys.argv[1])).train()

@@ -373,6 +373,14 @@ def test_state_with_a_rare_effect_is_checked_in_every_micro_batch(layer, name):
         assert f"has changed layers[1].{name}" in finding_of_a_strict_worker(with_one_outlier(layer()))
 
 
+@pytest.mark.filterwarnings("ignore:later passes may depend")
+def test_no_micro_batch_is_checked_twice(monkeypatch):
+    steps = []
+    monkeypatch.setattr(LocalStateCheck, "run", lambda _check, _states, batch, _layers: steps.append(batch.step))
+    finding_of_a_strict_worker(with_one_outlier(Periodic()))
+    assert steps == list(range(28))
+
+
 @pytest.mark.filterwarnings("error:later passes may depend")
 def test_statistics_and_tables_are_not_checked_in_every_micro_batch():
     tables = [program(layer(), LENGTHS, True) for layer in [*HARMLESS, FilledBuffer] if layer is not TableInList]

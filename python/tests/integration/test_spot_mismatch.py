@@ -9,7 +9,7 @@ import pytest
 import torch
 from dunlin import spot
 from dunlin._spot import divergence
-from dunlin._spot.dataset_digest import reproducible_digest
+from dunlin._spot.dataset_digest import reproducible_digest, scan
 from dunlin._spot.fingerprint import take_fingerprint
 from dunlin._spot.model import Model
 from dunlin._spot.placeholders import placeholder
@@ -21,7 +21,9 @@ from torch.utils.data import default_collate
 
 def replica(program, exact=True):
     model = Model(program.model, program.loss, program.data, program.optimizer, 0)
-    return Replica(model, fingerprint=take_fingerprint(model, 3, {"exact": exact}))
+    fingerprint = take_fingerprint(model, 3, {"exact": exact})
+    fingerprint.digests = scan(model)
+    return Replica(model, fingerprint=fingerprint)
 
 
 def rejection(leader, worker, exact=True):
