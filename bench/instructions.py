@@ -25,7 +25,7 @@ WORKLOADS: dict[str, tuple[str, Path | str, int, str]] = {
     "mf": ("mf", RATINGS, 4, "rank=32"),
     "mf-als": ("mf", "synth:mf?n=20000", 3, "rank=16 solver=als"),
     "implicit": ("implicit", "synth:mf?n=20000", 3, "rank=32 regularisation=10"),
-    "lda": ("lda", DOCUMENTS, 6, "topics=100"),
+    "lda": ("lda", DOCUMENTS, 6, "topics=100 sampler=ahead"),
     "lda-vb": ("lda-vb", DOCUMENTS, 2, "topics=20"),
     "softmax-dual": ("softmax", SPARSE, 4, "solver=dual c=10 bias=false"),
     "softmax-lbfgs": ("softmax", SPARSE, 6, "solver=lbfgs c=10 bias=false"),

@@ -19,7 +19,7 @@
 //! Two samplers draw from this distribution exactly. `dense` computes every topic's weight with SIMD.
 //! `sparse` visits only a document's nonzero counts, so a thousand topics cost little more than a hundred. A
 //! third, `mh`, takes two Metropolis-Hastings steps with the same stationary distribution, at a cost
-//! independent of the number of topics.
+//! independent of the number of topics. `dense` also has an overrelaxed variant, which mixes faster.
 //!
 //! Each sampler is in the module of its name. They use the 16-wide vectors of `dunlin_math::simd`, which give
 //! bitwise identical results on every CPU. `quality` computes likelihoods and the topic proportions of new
@@ -132,6 +132,8 @@ impl Default for Config {
 pub struct Lda {
     config: Config,
     inference: Inference,
+    /// Whether the dense sampler uses overrelaxation.
+    is_overrelaxed: bool,
     words: usize,
     documents: usize,
     tokens: usize,
@@ -171,6 +173,7 @@ impl Algorithm for Lda {
         let model = Lda {
             config,
             inference: Inference::of_config(),
+            is_overrelaxed: false,
             words,
             documents,
             tokens,
@@ -286,9 +289,10 @@ impl Algorithm for Lda {
                     DocumentCounts::Dense(counts) => Some(&mut counts[..]),
                     _ => None,
                 };
+                let (is_pipelined, is_overrelaxed) = (sampler == Sampler::Ahead, self.is_overrelaxed);
                 simd::run(
                     self.isa,
-                    Dense { sweep, lengths: &cell.lengths, counts, is_pipelined: sampler == Sampler::Ahead },
+                    Dense { sweep, lengths: &cell.lengths, counts, is_pipelined, is_overrelaxed },
                 );
             }
         }

@@ -99,7 +99,7 @@ deserialize_config!(
 
 deserialize_config!(
     lda { topics: usize, alpha: f64, beta: f64, sampler: lda::Sampler, least_gain: f64 },
-    |key, _| key == "inference"
+    |key, _| matches!(key, "inference" | "overrelax")
 );
 
 deserialize_config!(

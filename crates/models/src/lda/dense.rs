@@ -10,6 +10,10 @@
 //! sampled from w plus one extra outcome of weight δ that also selects k. If α > Vβ, δ can be negative, and
 //! the weights are recomputed.
 //!
+//! With *overrelaxation*, the random number is not drawn afresh. The weights form a circle, and the new topic is about
+//! half a turn from a uniform point of the old one. The circle does not depend on the old topic and a rotation keeps a
+//! point uniform, so the stationary distribution is the same. Tokens keep their topics less often, which speeds up mixing.
+//!
 //! Vectors are always written in full, because a narrow store followed by a wide load of the same address
 //! stalls.
 
@@ -17,11 +21,16 @@ use super::prior::Prior;
 use dunlin::TableMut;
 use dunlin::data::Documents;
 use dunlin::rng::Stream;
-use dunlin::table::prefetch_slice;
+use dunlin::table::{prefetch_at, prefetch_slice};
 use dunlin_math::simd::{Kernel, Simd};
+use std::hint::select_unpredictable;
 
 /// The prefetch distance, in (document, word) pairs.
 const PREFETCH_DISTANCE: usize = 3;
+
+/// The range of the rotation for overrelaxation, in turns. Exactly half a turn would only swap pairs of equal weights.
+const MIN_TURN: f32 = 0.35;
+const MAX_TURN: f32 = 0.65;
 
 /// One sweep over a block.
 pub(super) struct Sweep<'a> {
@@ -50,6 +59,8 @@ pub(super) struct Dense<'a> {
     /// Whether to prepare the next token while sampling the current one. This is faster and yields different
     /// samples from the same distribution.
     pub(super) is_pipelined: bool,
+    /// Whether to move each token away from its old topic. The stationary distribution is the same.
+    pub(super) is_overrelaxed: bool,
 }
 
 impl Kernel for Dense<'_> {
@@ -88,18 +99,16 @@ impl<const N: usize, const HAS_PARTIAL_VECTOR: bool> Kernel for FixedSweep<'_, N
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let zero = simd.splat(0.0);
-        let (mut factor, mut sums, mut word_factors, mut topics) =
-            ([zero; N], [zero; N], [zero; N], [TopicVector::default(); N]);
-        sweep(simd, self.0, HAS_PARTIAL_VECTOR, [&mut factor, &mut sums, &mut word_factors], &mut topics);
+        let buffers: [&mut [_]; 3] = [&mut [zero; N], &mut [zero; N], &mut [zero; N]];
+        sweep(simd, self.0, HAS_PARTIAL_VECTOR, buffers, &mut [TopicVector::default(); N]);
     }
 }
 
 #[inline(always)]
 fn sweep_dynamic<S: Simd>(simd: S, kernel: Dense, vectors: usize, has_partial_vector: bool) {
-    let zero = vec![simd.splat(0.0); vectors];
-    let (mut factor, mut sums, mut word_factors, mut topics) =
-        (zero.clone(), zero.clone(), zero, vec![TopicVector::default(); vectors]);
-    sweep(simd, kernel, has_partial_vector, [&mut factor, &mut sums, &mut word_factors], &mut topics);
+    let mut zero = vec![simd.splat(0.0); vectors];
+    let buffers: [&mut [_]; 3] = [&mut zero.clone(), &mut zero.clone(), &mut zero];
+    sweep(simd, kernel, has_partial_vector, buffers, &mut vec![TopicVector::default(); vectors]);
 }
 
 /// The counts of 16 topics for the current document, excluding the tokens being sampled.
@@ -117,6 +126,8 @@ struct TopicVector {
     inverse: [f32; 16],
     /// The reciprocal with one more token.
     next_inverse: [f32; 16],
+    /// The reciprocal with one token fewer.
+    previous_inverse: [f32; 16],
     /// The document factor, (n_dk + α) / (n_k + Vβ).
     factor: [f32; 16],
     /// The factor with one more token, precomputed to keep the division off the critical path.
@@ -151,6 +162,17 @@ struct DocumentSampler<'a, S: Simd> {
     /// The number of topics.
     topic_count: usize,
     prior: Prior,
+    has_partial_vector: bool,
+    is_pipelined: bool,
+    is_overrelaxed: bool,
+}
+
+/// A token that has been removed from the counts, and awaits its new topic.
+struct RemovedToken<S: Simd> {
+    weights: CumulativeWeights<S>,
+    old_topic: usize,
+    /// The part of `weights` that belongs to the old topic.
+    old_weight: f32,
 }
 
 /// The next token's cumulative weights, computed before the preceding token was assigned.
@@ -179,8 +201,8 @@ impl<S: Simd> DocumentSampler<'_, S> {
 
     /// Loads n_wk + β from a word's `counts`.
     #[inline(always)]
-    fn load_word(&mut self, simd: S, counts: &[i32], has_partial_vector: bool) {
-        let counts = CountVectors::new(counts, self.word_factors.len(), has_partial_vector);
+    fn load_word(&mut self, simd: S, counts: &[i32]) {
+        let counts = CountVectors::new(counts, self.word_factors.len(), self.has_partial_vector);
         for (v, word_factors) in self.word_factors.iter_mut().enumerate() {
             *word_factors = simd.add(simd.counts(counts.vector(v)), simd.splat(self.prior.beta));
         }
@@ -189,17 +211,19 @@ impl<S: Simd> DocumentSampler<'_, S> {
     /// Removes a token of topic `old_topic` from the counts and computes its topic weights. `count` is the
     /// word's count for that topic.
     #[inline(always)]
-    fn remove_token(&mut self, simd: S, old_topic: usize, count: &mut i32) -> CumulativeWeights<S> {
+    fn remove_token(&mut self, simd: S, old_topic: usize, count: &mut i32) -> RemovedToken<S> {
         let prior = self.prior;
         let (topics, i) = (&mut self.topics[old_topic / 16], old_topic % 16);
         topics.document_count[i] -= 1;
         topics.total[i] -= 1;
         *count -= 1;
         (topics.next_factor[i], topics.next_inverse[i]) = (topics.factor[i], topics.inverse[i]);
-        topics.inverse[i] = prior.inverse_total(topics.total[i]);
+        topics.inverse[i] = topics.previous_inverse[i];
+        topics.previous_inverse[i] = prior.inverse_total(topics.total[i].wrapping_sub(1));
         topics.update_factor(i, prior);
         simd.put(self.factor, old_topic, topics.factor[i]);
         simd.put(self.word_factors, old_topic, prior.smoothed_count(*count));
+        let old_weight = topics.factor[i] * prior.smoothed_count(*count);
         let (factor, sums, word_factors) = (&*self.factor, &mut *self.sums, &*self.word_factors);
         // Accumulate in groups of four to shorten the dependency chain.
         for first in (0..sums.len()).step_by(4) {
@@ -210,7 +234,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
                 sums[v] = if first == 0 { sum } else { simd.add(sums[first - 1], sum) };
             }
         }
-        CumulativeWeights::new(simd, sums)
+        RemovedToken { weights: CumulativeWeights::new(simd, sums), old_topic, old_weight }
     }
 
     /// Assigns a token of `assigned_word` to topic `new_topic`. Returns the resulting change in that topic's
@@ -229,6 +253,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
         topics.document_count[i] += 1;
         topics.total[i] += 1;
         let (old_factor, new_factor) = (topics.factor[i], topics.next_factor[i]);
+        topics.previous_inverse[i] = topics.inverse[i];
         (topics.factor[i], topics.inverse[i]) = (new_factor, topics.next_inverse[i]);
         topics.next_inverse[i] = prior.inverse_total(topics.total[i].wrapping_add(1));
         topics.update_next_factor(i, prior);
@@ -244,70 +269,90 @@ impl<S: Simd> DocumentSampler<'_, S> {
         (new_factor - old_factor) * word_factor + new_factor * (incremented - word_factor)
     }
 
-    /// Resamples `assignments`, the topics of the current document's tokens. `words` and `counts` start at
-    /// the document's entries; later entries are used only for prefetching.
+    /// Moves `tokens` to the next one, whose topic is `old_topic`, and [removes](Self::remove_token) it.
+    #[inline(always)]
+    fn prepare_token(
+        &mut self,
+        simd: S,
+        word_topic: &mut TableMut<i32>,
+        tokens: &mut Tokens,
+        old_topic: u16,
+    ) -> RemovedToken<S> {
+        if tokens.advance() {
+            if let Some(upcoming) = tokens.words.get(tokens.next_entry + PREFETCH_DISTANCE) {
+                let counts = word_topic.padded(*upcoming as usize);
+                (0..self.factor.len()).for_each(|vector| prefetch_at(counts, 16 * vector));
+            }
+            self.load_word(simd, word_topic.padded(tokens.word));
+        }
+        self.remove_token(simd, old_topic.into(), word_topic.at_mut(tokens.word, old_topic.into()))
+    }
+
+    /// Resamples `assignments`, the topics of the current document's `tokens`.
     #[inline(always)]
     fn resample(
         &mut self,
         simd: S,
         word_topic: &mut TableMut<i32>,
         rng: &mut Stream,
-        (words, counts): (&[u32], &[u32]),
+        mut tokens: Tokens,
         assignments: &mut [u16],
-        [has_partial_vector, is_pipelined]: [bool; 2],
     ) {
-        let (topics, mut entry) = (self.topic_count, 0);
-        let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
-        prefetch_word(word_topic, words.get(PREFETCH_DISTANCE));
-        let word_counts = word_topic.padded_mut(word);
-        self.load_word(simd, word_counts, has_partial_vector);
-        let old_topic = usize::from(assignments[0]);
-        let mut weights = self.remove_token(simd, old_topic, &mut word_counts[old_topic]);
-        // The last assigned topic, and the change in its weight since the next token's weights were computed.
-        let (mut last_topic, mut delta) = (old_topic, 0.0);
+        // The last assigned topic, and the change in its weight since the current token's weights were computed.
+        let (mut last_topic, mut delta) = (usize::from(assignments[0]), 0.0);
+        let mut removed = self.prepare_token(simd, word_topic, &mut tokens, assignments[0]);
         for token in 0..assignments.len() {
-            let threshold = rng.unit_f32() * (weights.total + delta);
-            let mut new_topic = weights.select_topic(simd, self.sums, topics, threshold);
+            let (word, weights) = (tokens.word, &removed.weights);
+            let threshold = match self.is_overrelaxed {
+                true => removed.opposite_threshold(simd, self.sums, (last_topic, delta), rng),
+                false => rng.unit_f32() * (weights.total + delta),
+            };
+            let mut new_topic = weights.select_topic(simd, self.sums, self.topic_count, threshold);
             if threshold >= weights.total {
                 new_topic = last_topic;
             }
             if delta < 0.0 {
-                let counts = &word_topic.padded(word)[..topics];
-                new_topic = sample_scalar(self.topics, counts, self.prior, rng.unit_f32());
+                new_topic = sample_scalar(self.topics, word_topic.row(word), self.prior, rng.unit_f32());
             }
             assignments[token] = new_topic as u16;
-            let assigned_word = word;
-            let Some(old_topic) = assignments.get(token + 1) else {
-                self.assign(simd, new_topic, word_topic, assigned_word, word);
+            let Some(next_topic) = assignments.get(token + 1) else {
+                self.assign(simd, new_topic, word_topic, word, word);
                 break;
             };
-            let old_topic = usize::from(*old_topic);
-            remaining -= 1;
-            if remaining == 0 {
-                entry += 1;
-                (word, remaining) = (words[entry] as usize, counts[entry]);
+            if !self.is_pipelined {
+                self.assign(simd, new_topic, word_topic, word, word);
             }
-            if !is_pipelined {
-                self.assign(simd, new_topic, word_topic, assigned_word, word);
-            }
-            if word != assigned_word {
-                prefetch_word(word_topic, words.get(entry + PREFETCH_DISTANCE));
-                self.load_word(simd, word_topic.padded(word), has_partial_vector);
-            }
-            weights = self.remove_token(simd, old_topic, word_topic.at_mut(word, old_topic));
-            if is_pipelined {
-                delta = self.assign(simd, new_topic, word_topic, assigned_word, word);
-                last_topic = new_topic;
+            removed = self.prepare_token(simd, word_topic, &mut tokens, *next_topic);
+            if self.is_pipelined {
+                (last_topic, delta) =
+                    (new_topic, self.assign(simd, new_topic, word_topic, word, tokens.word));
             }
         }
     }
 }
 
-/// Prefetches the counts of `word`, if given.
-#[inline(always)]
-fn prefetch_word(word_topic: &TableMut<i32>, word: Option<&u32>) {
-    if let Some(word) = word {
-        prefetch_slice(word_topic.padded(*word as usize).as_chunks::<16>().0);
+/// A position among the tokens of a block.
+struct Tokens<'a> {
+    words: &'a [u32],
+    counts: &'a [u32],
+    next_entry: usize,
+    /// The current word, and the number of its tokens that follow in the document.
+    word: usize,
+    remaining: u32,
+}
+
+impl Tokens<'_> {
+    /// Moves to the next token, and returns whether it starts an entry.
+    #[inline(always)]
+    fn advance(&mut self) -> bool {
+        let starts_entry = self.remaining == 0;
+        if starts_entry {
+            (self.word, self.remaining) =
+                (self.words[self.next_entry] as usize, self.counts[self.next_entry]);
+            self.next_entry += 1;
+        }
+        self.remaining -= 1;
+        starts_entry
     }
 }
 
@@ -320,14 +365,25 @@ fn sweep<S: Simd>(
     [factor, sums, word_factors]: [&mut [S::Floats]; 3],
     topic_buffer: &mut [TopicVector],
 ) {
-    let Dense { sweep: mut kernel, lengths, counts: mut document_counts, is_pipelined } = kernel;
+    let Dense { sweep: mut kernel, lengths, counts: mut document_counts, is_pipelined, is_overrelaxed } =
+        kernel;
     let (prior, topic_count) = (kernel.prior, kernel.totals.len());
-    let mut sampler =
-        DocumentSampler::<S> { factor, sums, word_factors, topics: topic_buffer, topic_count, prior };
+    let mut sampler = DocumentSampler::<S> {
+        factor,
+        sums,
+        word_factors,
+        topics: topic_buffer,
+        topic_count,
+        prior,
+        has_partial_vector,
+        is_pipelined,
+        is_overrelaxed,
+    };
     let vectors = sampler.factor.len();
     for (topics, totals) in sampler.topics.iter_mut().zip(kernel.totals.chunks(16)) {
         for (i, total) in totals.iter().enumerate() {
             topics.total[i] = *total;
+            topics.previous_inverse[i] = prior.inverse_total(total.wrapping_sub(1));
             topics.inverse[i] = prior.inverse_total(*total);
             topics.next_inverse[i] = prior.inverse_total(total.wrapping_add(1));
         }
@@ -357,15 +413,8 @@ fn sweep<S: Simd>(
             }
         }
         sampler.begin_document(simd);
-        let entries = (&words[entry..], &counts[entry..]);
-        sampler.resample(
-            simd,
-            &mut kernel.word_topic,
-            &mut kernel.rng,
-            entries,
-            assignments,
-            [has_partial_vector, is_pipelined],
-        );
+        let tokens = Tokens { words, counts, next_entry: entry, word: 0, remaining: 0 };
+        sampler.resample(simd, &mut kernel.word_topic, &mut kernel.rng, tokens, assignments);
         if let Some(counts) = &mut document_counts {
             for (counts, topics) in counts[document * vectors..].iter_mut().zip(&*sampler.topics) {
                 *counts = topics.document_count;
@@ -374,6 +423,39 @@ fn sweep<S: Simd>(
     }
     for (topics, totals) in sampler.topics.iter().zip(kernel.totals.chunks_mut(16)) {
         totals.copy_from_slice(&topics.total[..totals.len()]);
+    }
+}
+
+impl<S: Simd> RemovedToken<S> {
+    /// Returns a threshold about half a turn from a uniform point of the old topic. The extra outcome of the pipelined
+    /// sampler closes the circle, and may belong to that topic too.
+    #[inline(always)]
+    fn opposite_threshold(
+        &self,
+        simd: S,
+        sums: &[S::Floats],
+        (extra_topic, extra_weight): (usize, f32),
+        rng: &mut Stream,
+    ) -> f32 {
+        let RemovedToken { ref weights, old_topic, old_weight } = *self;
+        let bits = rng.next();
+        let fraction = (bits >> 40) as f32 / (1 << 24) as f32;
+        let turn = MIN_TURN + f32::from(bits as u8) * ((MAX_TURN - MIN_TURN) / 256.0);
+        // This is `extra_weight` if the topics are equal, and otherwise at most 0. Comparing them would compile to an
+        // unpredictable branch.
+        let own_extra = extra_weight * (1.0 - (old_topic ^ extra_topic) as u16 as f32);
+        // A negative offset is relative to the end of the old topic's interval, and a positive one to the extra outcome.
+        let offset = fraction * (old_weight + if own_extra > 0.0 { own_extra } else { 0.0 }) - old_weight;
+        let mut ends = [0.0; 16];
+        simd.store(
+            simd.sub(weights.inclusive, simd.sub(sums[sums.len() - 1], sums[old_topic / 16])),
+            &mut ends,
+        );
+        let origin = select_unpredictable(offset <= 0.0, ends[old_topic % 16], weights.total);
+        let circle = weights.total + extra_weight;
+        let (forward, backward) =
+            (origin + (offset + turn * circle), origin + (offset + (turn - 1.0) * circle));
+        select_unpredictable(backward < 0.0, forward, backward)
     }
 }
 

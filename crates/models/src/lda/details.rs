@@ -34,6 +34,13 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "predict topic proportions by EM until they converge, or by 50 iterations",
         )
         .before("fixed"),
+        setting(
+            "overrelax",
+            "true or false",
+            "where sampler=auto chooses ahead, move each token away from its old topic; the distribution \
+             is the same, and fewer sweeps reach it",
+        )
+        .before("false"),
     ],
     tables: &[
         table("word_topic", "words x topics", "number of the word's tokens assigned to each topic; shared"),

@@ -1,6 +1,6 @@
 //! The settings of [`Lda`] that its public [`Config`] cannot gain without breaking its users.
 
-use super::{Config, Lda};
+use super::{Config, Lda, Sampler};
 use dunlin::algorithm::warm_start::WarmStartRules;
 use dunlin::algorithm::{Build, Plan, Settings, TrainingContext};
 use dunlin::{Algorithm, Result, Shape};
@@ -25,12 +25,21 @@ impl Inference {
 }
 
 /// All settings.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Options {
     #[serde(flatten)]
     config: Config,
     #[serde(default = "Inference::of_config")]
     inference: Inference,
+    /// Whether `sampler=auto` uses overrelaxation. Off if missing.
+    #[serde(default)]
+    overrelax: bool,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { config: Config::default(), inference: Inference::default(), overrelax: true }
+    }
 }
 
 impl Settings for Options {
@@ -46,6 +55,7 @@ impl Settings for Options {
 impl Build<Lda> for Options {
     fn build(&self, context: &TrainingContext) -> Result<(Lda, Plan)> {
         let (model, plan) = Lda::new(&self.config, context)?;
-        Ok((Lda { inference: self.inference, ..model }, plan))
+        let is_overrelaxed = self.overrelax && self.config.sampler == Sampler::Auto;
+        Ok((Lda { inference: self.inference, is_overrelaxed, ..model }, plan))
     }
 }

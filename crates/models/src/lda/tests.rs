@@ -330,6 +330,14 @@ impl Counts {
     }
 }
 
+/// Returns the document and word of each token.
+fn document_word_pairs(rows: &[Vec<(u32, u32)>]) -> Vec<(usize, usize)> {
+    rows.iter()
+        .enumerate()
+        .flat_map(|(d, row)| row.iter().flat_map(move |(w, n)| (0..*n).map(move |_| (d, *w as usize))))
+        .collect()
+}
+
 /// Runs scalar collapsed Gibbs sampling on one block. For `ahead`, it computes the weights before the
 /// previous token is assigned, and adds that topic's gain as an extra outcome.
 fn reference_gibbs(
@@ -348,11 +356,7 @@ fn reference_gibbs(
         beta: config.beta as f32,
         beta_sum: (words as f64 * config.beta) as f32,
     };
-    let tokens: Vec<(usize, usize)> = rows
-        .iter()
-        .enumerate()
-        .flat_map(|(d, row)| row.iter().flat_map(move |(w, n)| (0..*n).map(move |_| (d, *w as usize))))
-        .collect();
+    let tokens = document_word_pairs(rows);
     let mut rng = stream(seed, "lda-init", &[0, 0]);
     let mut z: Vec<usize> = tokens.iter().map(|_| rng.below(topics)).collect();
     tokens.iter().zip(&z).for_each(|(token, k)| counts.add(*token, *k, 1.0));
@@ -405,12 +409,13 @@ fn one_lane_matches_scalar_reference_bitwise() {
 #[test]
 fn all_instruction_sets_are_bitwise_identical() {
     let rows = synthetic_corpus(60, 80, 2);
-    for sampler in [Sampler::Ahead, Sampler::Dense, Sampler::Sparse, Sampler::Mh] {
+    for sampler in [Sampler::Auto, Sampler::Ahead, Sampler::Dense, Sampler::Sparse, Sampler::Mh] {
         for topics in [1, 3, 17, 20, 36, 64, 100, 128, 300] {
             let run = |isa| {
                 let config = config(topics, sampler);
                 let mut serial = Serial::<Lda>::new(&config, data(&rows, 80, 2), 1, 1, 3).unwrap();
                 serial.algorithm.isa = isa;
+                serial.algorithm.is_overrelaxed = sampler == Sampler::Auto;
                 (0..4).for_each(|_| serial.epoch().unwrap());
                 serial.locals.into_iter().map(|local| local.cells[0].topics.clone()).collect::<Vec<_>>()
             };
@@ -421,18 +426,48 @@ fn all_instruction_sets_are_bitwise_identical() {
     }
 }
 
-/// The long-run frequency of a state z, an assignment of topics to all tokens, equals its probability:
+/// Returns the total variation distance between the frequencies of the states in 60,000 sweeps and their probabilities.
+/// The corpus has two words, and a state z assigns a topic to each of its tokens:
 ///
 /// ```text
 /// p(z) ∝ Π_k [ Π_d Γ(n_dk + α) · Π_w Γ(n_wk + β) / Γ(n_k + Vβ) ]
 /// ```
-///
+fn distance_from_posterior(rows: &[Vec<(u32, u32)>], config: &Config, is_overrelaxed: bool) -> f64 {
+    let (&Config { topics, alpha, beta, .. }, sweeps) = (config, 60_000u32);
+    let tokens = document_word_pairs(rows);
+    let states = topics.pow(tokens.len() as u32);
+    let mut serial = Serial::<Lda>::new(config, data(rows, 2, 1), 1, 1, 5).unwrap();
+    serial.algorithm.is_overrelaxed = is_overrelaxed;
+    let mut state_counts = vec![0u32; states];
+    for _ in 0..sweeps {
+        serial.epoch().unwrap();
+        let assignments = serial.locals[0].cells[0].topics.iter().rev();
+        state_counts[assignments.fold(0, |state, k| topics * state + usize::from(*k))] += 1;
+    }
+    let probability = |state: usize| {
+        let (mut n_kd, mut n_kw) = (vec![vec![0.0; rows.len()]; topics], vec![[0.0; 2]; topics]);
+        for (token, (d, w)) in tokens.iter().enumerate() {
+            let k = state / topics.pow(token as u32) % topics;
+            n_kd[k][*d] += 1.0;
+            n_kw[k][*w] += 1.0;
+        }
+        let documents: f64 = n_kd.iter().flatten().map(|n| libm::lgamma(n + alpha)).sum();
+        let words: f64 = n_kw.iter().flatten().map(|n| libm::lgamma(n + beta)).sum();
+        let totals: f64 = n_kw.iter().map(|n| libm::lgamma(n[0] + n[1] + 2.0 * beta)).sum();
+        (documents + words - totals).exp()
+    };
+    let normalizer: f64 = (0..states).map(probability).sum();
+    let deviation = |state: usize| {
+        (f64::from(state_counts[state]) / f64::from(sweeps) - probability(state) / normalizer).abs()
+    };
+    (0..states).map(deviation).sum::<f64>() / 2.0
+}
+
 /// Five tokens and three topics give 243 states, few enough to enumerate. With a large α, an extra token
 /// lowers a topic's weight, which exercises the fallback path of `ahead`.
 #[test]
 fn every_state_is_as_frequent_as_its_probability() {
-    let rows = vec![vec![(0, 2), (1, 1)], vec![(0, 1), (1, 1)]];
-    let (words, topics, sweeps) = (2, 3, 60_000u32);
+    let rows = [vec![(0, 2), (1, 1)], vec![(0, 1), (1, 1)]];
     for (sampler, alpha) in [
         (Sampler::Ahead, 0.3),
         (Sampler::Sparse, 0.3),
@@ -443,39 +478,42 @@ fn every_state_is_as_frequent_as_its_probability() {
     .into_iter()
     .take(cases(3, 5))
     {
-        let config = Config { alpha, beta: 0.2, ..config(topics, sampler) };
-        let mut serial = Serial::<Lda>::new(&config, data(&rows, words, 1), 1, 1, 5).unwrap();
-        let mut state_counts = vec![0u32; 243];
-        for _ in 0..sweeps {
-            serial.epoch().unwrap();
-            let state =
-                serial.locals[0].cells[0].topics.iter().fold(0, |state, k| 3 * state + usize::from(*k));
-            state_counts[state] += 1;
-        }
-        let probability = |state: usize| {
-            let (mut n_dk, mut n_wk) = ([[0.0; 3]; 2], [[0.0; 3]; 2]);
-            for (token, (d, w)) in [(0, 0), (0, 0), (0, 1), (1, 0), (1, 1)].into_iter().enumerate() {
-                let k = state / 3usize.pow(4 - token as u32) % 3;
-                n_dk[d][k] += 1.0;
-                n_wk[w][k] += 1.0;
-            }
-            let documents: f64 = n_dk.iter().flatten().map(|n| libm::lgamma(n + alpha)).sum();
-            let topics: f64 = (0..3)
-                .map(|k| {
-                    let word_terms: f64 = n_wk.iter().map(|n| libm::lgamma(n[k] + 0.2)).sum();
-                    word_terms - libm::lgamma(n_wk[0][k] + n_wk[1][k] + 0.4)
-                })
-                .sum();
-            (documents + topics).exp()
-        };
-        let normalizer: f64 = (0..243).map(probability).sum();
-        let deviation = |state: usize| {
-            (f64::from(state_counts[state]) / f64::from(sweeps) - probability(state) / normalizer).abs()
-        };
-        let distance = (0..243).map(deviation).sum::<f64>() / 2.0;
+        let distance =
+            distance_from_posterior(&rows, &Config { alpha, beta: 0.2, ..config(3, sampler) }, false);
         // Independent samples would have a distance of about 0.025.
         assert!(distance < 0.04, "{sampler:?}, alpha {alpha}: {distance}");
     }
+}
+
+/// With 19 topics, three SIMD lanes hold two topics each.
+#[test]
+fn overrelaxation_preserves_the_posterior() {
+    let (five_tokens, two_tokens) = (vec![vec![(0, 2), (1, 1)], vec![(0, 1), (1, 1)]], vec![vec![(0, 2)]]);
+    for (rows, topics, alpha) in [(&five_tokens, 3, 0.3), (&five_tokens, 3, 3.0), (&two_tokens, 19, 0.1)] {
+        let config = Config { alpha, beta: 0.2, ..config(topics, Sampler::Auto) };
+        let distance = distance_from_posterior(rows, &config, true);
+        assert!(distance < 0.04, "{topics} topics, alpha {alpha}: {distance}");
+    }
+}
+
+#[test]
+fn overrelaxation_saves_sweeps_unless_it_is_off_or_the_sampler_is_explicit() {
+    let source = Source::new(data(&synthetic_corpus(2000, 200, 4), 200, 2), None).reusable();
+    let loglik = |sampler: &str, overrelax: Option<bool>, epochs| {
+        let mut run = crate::run("lda", "documents").expect("known");
+        assert_eq!(run.settings["overrelax"], true);
+        run.settings = serde_json::json!({"topics": 20, "sampler": sampler});
+        if let Some(overrelax) = overrelax {
+            run.settings["overrelax"] = overrelax.into();
+        }
+        run.stop.epochs = epochs;
+        crate::train(&Cluster::Threads(1), &run, &source).expect("trained").metrics["train_loglik_per_token"]
+    };
+    let (overrelaxed, plain) = (loglik("auto", Some(true), 20), loglik("auto", Some(false), 24));
+    assert!(overrelaxed > plain, "{overrelaxed} against {plain}");
+    assert_eq!(loglik("ahead", Some(true), 24), plain);
+    // Stored runs lack the setting.
+    assert_eq!(loglik("auto", None, 24), plain);
 }
 
 /// Word 0 occurs once, in document 0, so its token comes first in both traversal orders and is sampled under
