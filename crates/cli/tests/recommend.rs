@@ -45,6 +45,10 @@ fn implicit_model_recommends_from_clicks() {
     {
         dunlin(&dir, &format!("recommend run u0 {flags}")).assert_exit(2).assert_error(&["input file"]);
     }
+    dunlin(&dir, "recommend run u0 --output out.json").assert_exit(2).assert_error(&["add --json"]);
+    dunlin(&dir, "recommend run u0 --json --output out.csv").assert_exit(2).assert_error(&["Parquet or CSV"]);
+    dunlin(&dir, "recommend run u0 --output out.pq").assert_exit(2).assert_error(&["cannot be written"]);
+    dunlin(&dir, "recommend run u0 --output -").assert_exit(2).assert_error(&["standard output"]);
     let all_users = dunlin(&dir, "recommend run --all --n 1").assert_exit(0).out;
     assert_eq!(all_users.lines().count(), 30);
     let with_seen = dunlin(&dir, "recommend run u0 --n 5 --include-seen").assert_exit(0).out;

@@ -14,8 +14,11 @@ use std::path::Path;
 /// The memory that the Parquet writer may hold before it ends a row group.
 const ROW_GROUP_BYTES: usize = 16 << 20;
 
-/// The extensions of formats that cannot be written.
-const UNSUPPORTED_EXTENSIONS: [&str; 8] = ["xlsx", "arrow", "feather", "ipc", "gz", "zst", "bz2", "xz"];
+/// Extensions that promise another format than tab-separated text.
+const UNSUPPORTED_EXTENSIONS: &[&str] = &[
+    "xlsx", "xls", "arrow", "feather", "ipc", "pq", "parq", "orc", "avro", "npy", "npz", "gz", "gzip", "zst",
+    "bz2", "xz", "zip",
+];
 
 fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
@@ -28,13 +31,18 @@ fn has_extension(path: &Path, expected: &str) -> bool {
 pub fn check_path(path: &Path, inputs: impl FnOnce() -> Vec<String>, is_json: bool) -> Result<()> {
     dunlin::util::location::require_local(path)?;
     check_overwrite("--output", path, inputs)?;
+    let ends_in = |extensions: &[&str]| extensions.iter().any(|extension| has_extension(path, extension));
     let problem = match path.parent() {
-        _ if is_json && has_extension(path, "parquet") => {
-            "--json cannot be written as Parquet; omit it, or choose another name"
+        _ if is_json && ends_in(&["parquet", "csv"]) => {
+            "--json cannot be written as Parquet or CSV; omit it, or choose another name"
         }
-        _ if UNSUPPORTED_EXTENSIONS.iter().any(|extension| has_extension(path, extension)) => {
-            "this format cannot be written; choose a name that ends in .tsv, .csv or .parquet"
+        _ if !is_json && ends_in(&["json", "jsonl", "ndjson"]) => {
+            "add --json to write one JSON object per line, or choose a name that ends in .tsv, .csv or .parquet"
         }
+        _ if ends_in(UNSUPPORTED_EXTENSIONS) => {
+            "files with this extension cannot be written; choose a name that ends in .tsv, .csv or .parquet"
+        }
+        _ if path == Path::new("-") => "omit the flag to write to standard output",
         _ if path.is_dir() => "this is a directory; name a file",
         Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
         _ => return Ok(()),
