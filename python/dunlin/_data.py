@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -95,16 +95,30 @@ class Reader:
         self.columns: list[str] = []
 
     def use_names(
-        self, rows: list[str], columns: list[str], classes: list[str], is_hashed: bool, text_columns: list[str]
+        self,
+        rows: list[str],
+        columns: list[str],
+        classes: list[str],
+        is_hashed: bool,
+        text_columns: list[str],
+        has_text_ids: Sequence[bool] = (False, False),
     ) -> None:
         """Adopts the names that the Rust reader found in the training data."""
-        self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
+        if self.kind == "ratings":
+            self.ids = Ids.parse(rows, has_text_ids[0]), Ids.parse(columns, has_text_ids[1])
         self.columns, self.classes, self.is_hashed = columns, classes, is_hashed
         self.text_columns = tuple(text_columns)
 
     def use_names_of(self, core: _core.Trained) -> None:
         """Adopts the names of a trained model."""
-        self.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed(), core.text_columns())
+        self.use_names(
+            core.row_names(),
+            core.column_names(),
+            core.class_names(),
+            core.is_hashed(),
+            core.text_columns(),
+            core.has_text_ids(),
+        )
 
     def training_data(
         self, data: Any, flags: _core.Flags, needs_labels: bool
@@ -302,10 +316,12 @@ class Reader:
         scores = np.ascontiguousarray(_tables.with_explicit_nulls(values), dtype=np.float32).ravel()
         if self.ids is not None:
             user_ids, item_ids = self.ids
-            return user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item"), scores, [], []
+            indices = user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item")
+            return *indices, scores, [], [], [False, False]
         (user_ids, user_indices), (item_ids, item_indices) = Ids.factorize(users, "user"), Ids.factorize(items, "item")
         self.ids = user_ids, item_ids
-        return user_indices, item_indices, scores, user_ids.names(), item_ids.names()
+        has_strings = [ids.has_strings() for ids in self.ids]
+        return user_indices, item_indices, scores, user_ids.names(), item_ids.names(), has_strings
 
     def typed_classes(self, classes: list[Any]) -> list[Any]:
         """Returns the classes of a model with the values and types that they had in the training table."""
@@ -346,7 +362,8 @@ def _split_labels_and_weights(data: Any) -> tuple[Any, Any, Any]:
 
 
 def _table(name: str, columns: list[Column], flags: _core.Flags) -> _core.Table:
-    return {"name": name, "columns": [column.to_core() for column in columns], "flags": flags}
+    converted, has_strings = [column.to_core() for column in columns], [column.has_strings() for column in columns]
+    return {"name": name, "columns": converted, "has_strings": has_strings, "flags": flags}
 
 
 def _check_labels(labels: Column, table: list[Column] | None = None) -> None:

@@ -55,11 +55,15 @@ class Ids:
         return Ids(np.asarray(known)), indices.astype(np.uint32)
 
     @staticmethod
-    def parse(names: list[str]) -> Ids:
-        """Returns the IDs that a model stores as text: integers if all of them are, or else strings."""
-        if all(map(_INTEGER.fullmatch, names)):
+    def parse(names: list[str], is_text: bool) -> Ids:
+        """Returns the IDs with these stored names: integers if all of them are, unless their type `is_text`."""
+        if not is_text and all(map(_INTEGER.fullmatch, names)):
             return Ids(np.array(list(map(int, names)), dtype=np.int64))
         return Ids(np.array(names))
+
+    def has_strings(self) -> bool:
+        """Returns whether all IDs are strings."""
+        return self.known.dtype.kind == "U" or all(isinstance(value, str) for value in self.known)
 
     def names(self) -> list[str]:
         """Returns the IDs as text, which depends on their values but not on their type: `7.0` becomes `"7"`."""

@@ -124,7 +124,7 @@ class Recommender:
             (old_users, old_items), (new_users, new_items) = self._ids(), reader.ids
             user_names = new_users.names_for_warm_start(old_users, parent._core.row_names())
             item_names = new_items.names_for_warm_start(old_items, parent._core.column_names())
-            indexed_ratings = (*indexed_ratings[:3], user_names, item_names)
+            indexed_ratings = (*indexed_ratings[:3], user_names, item_names, indexed_ratings[5])
             self._warn_of_overfitting(len(indexed_ratings[0]))
         settings: dict[str, Any] = {"rank": self.factors}
         if self.implicit:
@@ -293,7 +293,7 @@ class Recommender:
 
         `seen` holds the items that `recommend` excludes: files, or `(users, items)`. The default is the training data,
         which for a run directory are read again from their files, as `dunlin recommend` does. The IDs of a run
-        directory are integers if all of them look like integers, and strings otherwise.
+        directory are integers if all of them look like integers, unless the training data declares them as text.
         """
         path = path if os.path.isdir(path) else run_location(path, "path")
         is_saved = os.path.exists(os.path.join(path, _SETTINGS_FILE))

@@ -111,6 +111,10 @@ class Column:
             raise ValueError(f"column {name!r} needs a flat list of numbers in every row: {error}") from None
         return Column(name, lengths.astype(np.int64), elements=elements)
 
+    def has_strings(self) -> bool:
+        """Returns whether all values are strings."""
+        return self.distinct is not None and all(isinstance(value, str) for value in self.distinct)
+
     def has_missing(self) -> bool:
         """Returns whether a value or an element of a list is missing."""
         return len(self.missing_rows()) > 0 or (self.elements is not None and bool(np.isnan(self.elements).any()))

@@ -83,7 +83,8 @@ class Model:
     @property
     def classes(self) -> NDArray[Any]:
         """The class labels, in the order of the columns that `predict` returns."""
-        return np.array(self._reader.typed_classes(self._core.class_names() or self._core.labels()))
+        classes = self._reader.typed_classes(self._core.class_names() or self._core.labels())
+        return np.array(classes, dtype=str if self._core.has_text_labels() else None)
 
     @property
     def tables(self) -> list[str]:

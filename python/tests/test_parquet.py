@@ -3,6 +3,7 @@
 import datetime
 import decimal
 import json
+import re
 import subprocess
 import warnings
 
@@ -11,6 +12,7 @@ import numpy as np
 import pandas as pd
 import polars as pl
 import pyarrow as pa
+import pyarrow.csv
 import pyarrow.feather
 import pyarrow.parquet as pq
 import pytest
@@ -97,6 +99,105 @@ def test_hashed_features_do_not_depend_on_the_format(tmp_path):
     assert (expected.argmax(axis=1) == flags).all()
     for source in (frame, str(tmp_path / "data.csv")):
         np.testing.assert_array_equal(model.predict(source), expected)
+
+
+CSV_WRITERS = {
+    "pandas": lambda frame, path: frame.to_csv(path, index=False),
+    "polars": lambda frame, path: pl.from_pandas(frame).write_csv(path),
+    "pyarrow": lambda frame, path: pyarrow.csv.write_csv(pa.table(frame), path),
+}
+
+
+def timestamps(rows, zone=None):
+    times = pd.to_datetime(["2024-01-31", "2024-01-31 10:00", "2024-07-01 10:00:00.25"], format="ISO8601")
+    return times.tz_localize(zone)[np.arange(rows) % 3]
+
+
+@pytest.mark.parametrize("zone", [None, "Europe/Rome"])
+@pytest.mark.parametrize("writer", CSV_WRITERS)
+def test_timestamp_categories_match_across_formats(writer, zone, tmp_path):
+    frame = pd.DataFrame({"slot": timestamps(30, zone), "label": np.arange(30) % 3})
+    frame.to_parquet(tmp_path / "data.parquet")
+    CSV_WRITERS[writer](frame, tmp_path / "data.csv")
+    sources = [frame, tmp_path / "data.parquet", tmp_path / "data.csv"]
+    for train in sources:
+        model = dunlin.train("softmax", train, label="label", categorical=["slot"])
+        for source in sources:
+            np.testing.assert_array_equal(model.predict(source).argmax(axis=1), frame["label"])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([f"{code:05}" for code in range(1500)], [str(code) for code in range(1200, 1500)]),
+        (timestamps(6), timestamps(6, "UTC")),
+    ],
+)
+def test_parts_that_spell_a_value_differently_give_a_warning(first, second, tmp_path):
+    for part, values in enumerate([first, second]):
+        frame = pd.DataFrame({"user": values, "item": 1, "rating": np.arange(len(values)) % 2})
+        frame.to_parquet(tmp_path / f"{part}.parquet")
+    with pytest.warns(dunlin.DataWarning, match='column "user": .* are separate categories'):
+        dunlin.train("logistic", tmp_path, label="rating", categorical=["user", "item"], epochs=1)
+    with pytest.warns(dunlin.DataWarning, match="are read as different users"):
+        dunlin.train("mf", tmp_path, epochs=1)
+
+
+def test_recommend_finds_users_that_are_timestamps(tmp_path):
+    frame = pd.DataFrame({"user": timestamps(30), "item": np.arange(30), "rating": np.arange(30) % 5})
+    frame.to_parquet(tmp_path / "ratings")
+    frame[["user"]][:3].to_parquet(tmp_path / "users.parquet")
+    pl.from_pandas(frame[["user"]][:3]).write_csv(tmp_path / "users.csv", include_header=False)
+    run_cli("train", "mf", "--train", tmp_path / "ratings", "--epochs=2", "--out", tmp_path / "run")
+    expected = run_cli("recommend", tmp_path / "run", "--all")
+    assert run_cli("recommend", tmp_path / "run", "--users", tmp_path / "users.parquet") == expected
+    from_csv = run_cli("recommend", tmp_path / "run", "--users", tmp_path / "users.csv")
+    assert re.findall("\t.*", from_csv) == re.findall("\t.*", expected)
+
+
+def test_digits_that_are_stored_as_text_stay_text(tmp_path):
+    rows, data, out = np.arange(60), tmp_path / "data", tmp_path / "out.parquet"
+    pd.DataFrame({"user": rows % 9, "item": (9 + rows % 12).astype(str), "rating": rows % 5}).to_parquet(data)
+    run_cli("train", "mf", "--train", data, "--epochs=2", "--out", tmp_path / "mf")
+    run_cli("recommend", tmp_path / "mf", "--all", "--output", out)
+    assert pq.read_schema(out).types[:2] == [pa.int64(), pa.string()]
+    run_cli("train", "softmax", "--train", data, "--label=item", "--epochs=2", "--out", tmp_path / "softmax")
+    run_cli("predict", tmp_path / "softmax", data, "--output", out)
+    model = dunlin.load(tmp_path / "softmax")
+    assert model.classes.tolist() == [str(label) for label in range(9, 21)]
+    assert pq.read_table(out)["label"].to_pylist() == model.classes[model.predict(data).argmax(axis=1)].tolist()
+
+
+def test_digits_in_python_strings_stay_text_in_a_saved_model(tmp_path):
+    rows, out = np.arange(60), tmp_path / "out.parquet"
+    frame = pd.DataFrame({"user": pd.Categorical(rows % 9), "item": (9 + rows % 12).astype(str), "rating": rows % 5})
+    for model in dunlin.train("mf", frame, epochs=2), dunlin.Recommender().fit(frame.user, frame.item, frame.rating):
+        model.save(run := tmp_path / type(model).__name__)
+        run_cli("recommend", run, "--all", "--include-seen", "--output", out)
+        assert pq.read_schema(out).types[:2] == [pa.int64(), pa.string()]
+        assert set(dunlin.Recommender.load(run).similar("9")[0]) < set(frame.item)
+    for label in "user", "item":
+        dunlin.train("softmax", frame[["rating", label]], label=label, epochs=2).save(tmp_path / label)
+        assert set(dunlin.load(tmp_path / label).classes) == set(frame[label])
+
+
+def test_text_labels_that_change_as_integers_give_a_warning(tmp_path):
+    frame = pd.DataFrame({"x": np.arange(30.0) % 3, "y": ["+1", "1e3", "1000"] * 10})
+    frame.to_parquet(tmp_path / "data")
+    for source in frame, tmp_path / "data":
+        with pytest.warns(dunlin.DataWarning, match=r'"\+1" are read as integers; categorical='):
+            dunlin.train("softmax", source, label="y")
+        assert set(dunlin.train("softmax", source, label="y", categorical=["y"]).classes) == set(frame.y)
+
+
+def test_recommend_skips_the_header_of_a_users_file(tmp_path):
+    frame = pd.DataFrame({"user": np.arange(30) % 3, "item": np.arange(30), "rating": np.arange(30) % 5})
+    frame.to_parquet(tmp_path / "ratings")
+    frame.user[:2].to_csv(tmp_path / "users.csv", index=False)
+    run_cli("train", "mf", "--train", tmp_path / "ratings", "--epochs=2", "--out", tmp_path / "run")
+    command = ["dunlin", "recommend", tmp_path / "run", "--users", tmp_path / "users.csv"]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (result.stdout, result.stderr) == (run_cli("recommend", tmp_path / "run", "0", "1"), "")
 
 
 @pytest.mark.parametrize("prefix", ["", "u,"])

@@ -10,12 +10,12 @@ use crate::decode_errors::add_location;
 use crate::input::Input;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
-use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};
+use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage, timestamp};
 use arrow_array::Array;
-use arrow_schema::{DataType, TimeUnit};
+use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
-use dunlin_text::{Dialect, FieldSplitter};
+use dunlin_text::{Dialect, FieldSplitter, Separator};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Read;
@@ -193,9 +193,10 @@ impl IdColumns {
                 }
             };
             for_each_batch(&file, &positions, &implicit, |rows, columns| {
-                for ((has_integers, has_text), column) in types.iter_mut().zip(columns) {
-                    *has_integers |= column.is_integer;
-                    *has_text |= !column.is_integer && column.values.iter().any(Option::is_some);
+                for ((has_integers, has_text), column) in types.iter_mut().zip(&mut *columns) {
+                    column.pad_timestamps();
+                    *has_integers |= column.is_integer();
+                    *has_text |= !column.is_integer() && column.values.iter().any(Option::is_some);
                 }
                 for row in 0..rows {
                     columns
@@ -232,20 +233,23 @@ pub fn read_ids(source: &str) -> Result<Vec<String>> {
     if let Some(ids) = read_columnar_ids(source)? {
         return Ok(ids);
     }
+    // `Input::open` would report a missing file with another exit code.
     let reader: Box<dyn Read> = match source {
         "-" => Box::new(std::io::stdin()),
         _ => Box::new(File::open(source).map_err(Error::io(format!("cannot read {source}")))?),
     };
     let (mut input, mut ids) = (Input::new(source, reader)?, Vec::new());
     let is_csv = source.to_ascii_lowercase().ends_with(".csv");
-    while let Some(line) = input.next_line()? {
-        let line = String::from_utf8_lossy(line);
-        let id = match line.trim().strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            Some(quoted) if is_csv => quoted.trim().replace("\"\"", "\""),
-            _ => line.trim().into(),
+    // No line contains this separator, so an ID needs no quotes around a comma.
+    let mut splitter = FieldSplitter::new(Separator::Byte(0));
+    input.for_each_row_line(|line| {
+        let id = match is_csv {
+            true => splitter.add(line)?.then(|| splitter.fields().next()).flatten().unwrap_or_default(),
+            false => line,
         };
-        ids.extend(Some(id).filter(|id| !id.is_empty()));
-    }
+        ids.extend(Some(String::from_utf8_lossy(id).trim().to_string()).filter(|id| !id.is_empty()));
+        Ok(splitter.is_open())
+    })?;
     Ok(ids)
 }
 
@@ -292,7 +296,7 @@ fn for_each_batch(
     file: &BatchFile,
     positions: &[usize],
     implicit: &[(String, ImplicitColumn)],
-    mut visit: impl FnMut(usize, &[TextColumn]) -> Result<()>,
+    mut visit: impl FnMut(usize, &mut [TextColumn]) -> Result<()>,
 ) -> Result<()> {
     let (name, fields) = (file.name, file.schema().fields());
     let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
@@ -320,15 +324,15 @@ fn for_each_batch(
             Err(_) => Ok(match &implicit[position - fields.len()].1 {
                 ImplicitColumn::Directory(value) => {
                     let value = Some(value.clone()).filter(|value| !value.is_empty());
-                    TextColumn { values: vec![value; rows.len()], is_integer: false }
+                    TextColumn { values: vec![value; rows.len()], value_type: DataType::Utf8 }
                 }
                 ImplicitColumn::Index(index) => {
                     let values = rows.clone().map(|row| Some(index.get(row).to_string())).collect();
-                    TextColumn { values, is_integer: true }
+                    TextColumn { values, value_type: DataType::Int64 }
                 }
             }),
         };
-        visit(rows.len(), &positions.iter().map(column).collect::<Result<Vec<_>>>()?)?;
+        visit(rows.len(), &mut positions.iter().map(column).collect::<Result<Vec<_>>>()?)?;
     }
     // The parts of a partitioned DataFrame all describe the index of the whole.
     match positions
@@ -346,8 +350,7 @@ fn for_each_batch(
 /// The values of a column of a batch as text.
 struct TextColumn {
     values: Vec<Option<String>>,
-    /// Whether the type of the column fits in `i64`.
-    is_integer: bool,
+    value_type: DataType,
 }
 
 impl TextColumn {
@@ -357,30 +360,22 @@ impl TextColumn {
             DataType::Dictionary(_, values) => values,
             other => other,
         };
-        let uniform = |text: String| match value_type {
-            DataType::Timestamp(unit, _) => pad_timestamp(text, *unit),
-            _ => text,
-        };
         Ok(Scalars::decode_if_scalar(column)?.map(|scalars| TextColumn {
-            values: (0..column.len()).map(|row| scalars.verbatim(row).map(uniform)).collect(),
-            is_integer: value_type.is_integer() && *value_type != DataType::UInt64,
+            values: (0..column.len()).map(|row| scalars.verbatim(row)).collect(),
+            value_type: value_type.clone(),
         }))
     }
-}
 
-/// Adds the zeros that the `text` of a timestamp omits, because pandas parses a column only if it has a single format.
-fn pad_timestamp(mut text: String, unit: TimeUnit) -> String {
-    let zeros = match unit {
-        TimeUnit::Second => "0000-00-00 00:00:00",
-        TimeUnit::Millisecond | TimeUnit::Microsecond => "0000-00-00 00:00:00.000000",
-        TimeUnit::Nanosecond => "0000-00-00 00:00:00.000000000",
-    };
-    // Years without four digits have other lengths.
-    if text.as_bytes().get(4) == Some(&b'-') {
-        let end = text.trim_end_matches("+00:00").len();
-        text.insert_str(end, zeros.get(end..).unwrap_or_default());
+    /// Returns whether the type of the column fits in `i64`.
+    fn is_integer(&self) -> bool {
+        self.value_type.is_integer() && self.value_type != DataType::UInt64
     }
-    text
+
+    fn pad_timestamps(&mut self) {
+        if let DataType::Timestamp(unit, _) = self.value_type {
+            self.values.iter_mut().flatten().for_each(|text| timestamp::pad(text, unit));
+        }
+    }
 }
 
 /// A recorder that follows the parser of a text table line by line.

@@ -83,6 +83,7 @@ mod scratch_file;
 mod selection;
 mod shuffle;
 mod source_files;
+mod spellings;
 mod spill;
 mod splits;
 mod stats;
@@ -95,6 +96,7 @@ mod synth;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod timestamp;
 mod tsv;
 mod validate;
 mod workbook;
@@ -119,7 +121,7 @@ pub use reader::{LoadedData, Reader, read, read_from, read_idx, read_with_notes}
 pub use row_builder::{ClassWeights, LabelKind};
 pub use row_view::Rows;
 pub use sample::SAMPLES;
-pub use schema::Schema;
+pub use schema::{KeyRole, Schema};
 pub use scratch_file::{ChunkLocation, Scratch, ScratchFile};
 #[doc(hidden)]
 pub use shuffle::for_each_shuffled;

@@ -28,6 +28,7 @@ use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
+use super::spellings::find_equivalent;
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
@@ -42,7 +43,6 @@ use dunlin_text::{
 use ids::Ids;
 use layout::Layout;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
 use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
@@ -474,7 +474,9 @@ fn id_warnings(role: &str, ids: &[String], rounded_id: Option<&String>) -> Vec<S
     if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
         warnings.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
     }
-    if let Some((id, other)) = find_id_with_and_without_fraction(ids) {
+    if let Some([id, other]) =
+        find_equivalent(ids.iter().map(|id| (0, id.as_str())), lookup::canonical).get(&0)
+    {
         warnings
             .push(format!("{id} and {other} are read as different {role}s; write all IDs in the same way"));
     }
@@ -492,16 +494,6 @@ fn is_in_scientific_notation(id: &str) -> bool {
     matches!(id.strip_prefix('-').unwrap_or(id).as_bytes(), [_, b'.' | b',', ..])
         && id.contains(['e', 'E'])
         && id.replace(',', ".").parse::<f64>().is_ok()
-}
-
-/// Returns two IDs such as `7` and `7.0`, if both occur. pandas writes integers that way if their column has a missing value.
-fn find_id_with_and_without_fraction(ids: &[String]) -> Option<(&String, &String)> {
-    let with_zero_fraction = ids.iter().filter(|id| id.ends_with('0'));
-    let by_stem: HashMap<&str, &String> =
-        with_zero_fraction.filter_map(|id| Some((id.trim_end_matches('0').strip_suffix('.')?, id))).collect();
-    ids.iter().find_map(|id| {
-        Some((id, *by_stem.get(id.as_str())?)).filter(|_| Ids::as_integer(id.as_bytes()).is_some())
-    })
 }
 
 /// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.

@@ -207,6 +207,9 @@ impl<'a> Reader<'a> {
         self.pair_rows(source, self.read_rows(source)?)
     }
 
+    /// The metadata key that marks a column for [`Reader::read_frame`] whose strings stand for values of other types.
+    pub const FORMATTED_COLUMN_KEY: &'static str = "dunlin:formatted";
+
     /// Reads a DataFrame. `name` is used in messages. If it has fractions, [`ReadOptions::decimal_comma`] must be set,
     /// and those in columns with decimal commas must be text.
     ///

@@ -5,7 +5,7 @@ use super::bag_of_words::TextSchema;
 use super::csv::ColumnSummary;
 use super::dictionary::Entries;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The layout, encoding and number format of a training file.
@@ -34,6 +34,9 @@ pub struct Schema {
     pub(crate) units: BTreeMap<String, String>,
     /// The positions of the user, item and rating columns of a ratings file.
     pub(crate) roles: Vec<(String, usize)>,
+    /// The roles whose columns have a text type in Parquet or Arrow files or a DataFrame; see [`Schema::is_text`].
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) text_roles: BTreeSet<KeyRole>,
     /// The vocabulary and the tokenizer settings, if the features include the words of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<TextSchema>,
@@ -45,7 +48,35 @@ pub struct Schema {
     pub(crate) one_hot_values: Arc<Entries>,
 }
 
+/// The role of a column whose values reappear in predictions or recommendations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum KeyRole {
+    /// The classes.
+    Label,
+    /// The user IDs.
+    User,
+    /// The item IDs.
+    Item,
+}
+
 impl Schema {
+    /// Returns whether the training data declares the column with this `role` as text, even if its values are digits.
+    pub fn is_text(&self, role: KeyRole) -> bool {
+        self.text_roles.contains(&role)
+    }
+
+    /// Makes [`Schema::is_text`] true for `role`.
+    pub fn declare_text(&mut self, role: KeyRole) {
+        self.text_roles.insert(role);
+    }
+
+    /// Returns whether the training data has a header with this column `name`.
+    pub fn has_named_column(&self, name: &str) -> bool {
+        self.header != Some(false) && self.columns.iter().any(|column| column == name)
+    }
+
     /// Returns the names of the columns whose words are features.
     pub fn text_columns(&self) -> &[String] {
         self.text.as_ref().map_or(&[], |text| &text.columns)

@@ -5,7 +5,8 @@ use crate::errors::to_py_err;
 use crate::options::with_flags;
 use crate::table::Table;
 use dunlin::data::{
-    Block, Csr, Data, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, WeightedLabels, pair_rows,
+    Block, Csr, Data, KeyRole, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, WeightedLabels,
+    pair_rows,
 };
 use dunlin::{Error, Result};
 use numpy::{PyReadonlyArray1, PyReadonlyArray2};
@@ -34,13 +35,14 @@ pub(crate) enum Arrays<'py> {
     /// A CSR matrix in double precision.
     SparseF64(PyReadonlyArray1<'py, i64>, PyReadonlyArray1<'py, i32>, PyReadonlyArray1<'py, f64>, usize),
     /// User indices, item indices, ratings, user IDs and item IDs. The IDs are empty if the indices refer to
-    /// those of the training data.
+    /// those of the training data. The flags tell whether the user and item IDs are strings.
     Ratings(
         PyReadonlyArray1<'py, u32>,
         PyReadonlyArray1<'py, u32>,
         PyReadonlyArray1<'py, f32>,
         Vec<String>,
         Vec<String>,
+        [bool; 2],
     ),
 }
 
@@ -130,7 +132,12 @@ pub(crate) fn read(
             let rows = from_arrays(py, arrays, input, options, purpose)?;
             let data =
                 py.detach(|| pair_rows(rows, "X", &options.pairing, options.blocks, reference.is_some()));
-            Ok(Dataset { data: data.map_err(to_py_err)?, schema: Schema::default(), warnings: Vec::new() })
+            let mut schema = Schema::default();
+            if let Arrays::Ratings(.., has_strings) = arrays {
+                let roles = [KeyRole::User, KeyRole::Item].into_iter().zip(*has_strings);
+                roles.filter(|(_, is_text)| *is_text).for_each(|(role, _)| schema.declare_text(role));
+            }
+            Ok(Dataset { data: data.map_err(to_py_err)?, schema, warnings: Vec::new() })
         }
     }
 }
@@ -234,7 +241,7 @@ fn from_arrays(
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
             py.detach(|| from_sparse(parts, *width, labels, options, purpose))
         }
-        Arrays::Ratings(users, items, ratings, rows, columns) => {
+        Arrays::Ratings(users, items, ratings, rows, columns, _) => {
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
             let ratings = Ratings { users, items, ratings: ratings.as_slice()?.to_vec() };
             let names = Names { rows: rows.clone(), columns: columns.clone(), ..Names::default() };

@@ -7,7 +7,7 @@ use crate::errors::to_py_err;
 use crate::input::{Input, LabeledInput, Purpose, read};
 use crate::options::{Flags, with_flags};
 use crate::recommend::{Indices, Ranking, best_items, check_indices, to_arrays};
-use dunlin::data::{Contents, Data, ReadOptions};
+use dunlin::data::{Contents, Data, KeyRole, ReadOptions};
 use dunlin::model::SavedModel;
 use dunlin::table::Storage;
 use dunlin::{Error, Result};
@@ -194,6 +194,16 @@ impl TrainedModel {
     /// Returns the numeric labels in the order of the prediction columns.
     fn labels(&self) -> Vec<i64> {
         self.saved_model.card.shape.classes.clone()
+    }
+
+    /// Returns whether the training data declares the labels as text.
+    fn has_text_labels(&self) -> bool {
+        self.saved_model.schema().is_text(KeyRole::Label)
+    }
+
+    /// Returns the same for the user IDs and the item IDs.
+    fn has_text_ids(&self) -> [bool; 2] {
+        [KeyRole::User, KeyRole::Item].map(|role| self.saved_model.schema().is_text(role))
     }
 
     /// Returns whether evaluation uses columns other than the features.

@@ -7,7 +7,7 @@ use arrow_array::{
 };
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::{ArrowError, Field};
-use dunlin::data::{Names, Schema};
+use dunlin::data::{Names, Reader, Schema};
 use numpy::PyReadonlyArray1;
 use numpy::datetime::Datetime;
 use numpy::datetime::units::Microseconds;
@@ -26,6 +26,8 @@ pub(crate) struct Table<'py> {
     /// The name of the Python argument, for messages.
     pub(crate) name: String,
     columns: Vec<(String, Values<'py>)>,
+    /// For each column, whether all its Python values are strings.
+    has_strings: Vec<bool>,
     /// Reading options for this table only.
     pub(crate) flags: Flags,
 }
@@ -168,19 +170,25 @@ impl Table<'_> {
 
     /// Converts the table. Given the name of a column, `decimal_comma` returns whether its numbers have a decimal comma.
     pub(crate) fn to_arrow(&self, decimal_comma: impl Fn(&str) -> bool) -> PyResult<RecordBatch> {
-        let (mut columns, mut rows) = (Vec::new(), None);
-        for (name, values) in &self.columns {
+        let (mut fields, mut columns, mut rows) = (Vec::new(), Vec::new(), None);
+        for ((name, values), has_strings) in self.columns.iter().zip(&self.has_strings) {
             let array = values.to_arrow(decimal_comma(name))?;
             let rows = *rows.get_or_insert(array.len());
             if array.len() != rows {
                 let message = format!("{}: {rows} rows, but {} values of {name:?}", self.name, array.len());
                 return Err(PyValueError::new_err(message));
             }
-            columns.push((normalize_line_breaks(name.trim_ascii()), array));
+            let mut field =
+                Field::new(normalize_line_breaks(name.trim_ascii()), array.data_type().clone(), true);
+            if !has_strings {
+                field.metadata_mut().insert(Reader::FORMATTED_COLUMN_KEY.to_string(), String::new());
+            }
+            fields.push(field);
+            columns.push(array);
         }
         if columns.is_empty() {
             return Err(PyValueError::new_err(format!("{}: no columns", self.name)));
         }
-        RecordBatch::try_from_iter(columns).map_err(to_value_error)
+        RecordBatch::try_new(arrow_schema::Schema::new(fields).into(), columns).map_err(to_value_error)
     }
 }

@@ -4,7 +4,7 @@ use crate::output::{Output, ParquetWriter, TextWriter};
 use crate::predictions::f32_to_json;
 use arrow_array::{ArrayRef, Float32Array, Int32Array, Int64Array, StringArray};
 use dunlin::Result;
-use dunlin::data::{push_f32, table_cell};
+use dunlin::data::{KeyRole, push_f32, table_cell};
 use dunlin::model::SavedModel;
 use dunlin_models::ranking::ScoredItem;
 use serde_json::json;
@@ -106,9 +106,12 @@ impl Lists<'_> {
         out: &mut ParquetWriter,
     ) -> Result<()> {
         let (query_ids, item_ids) = (self.queries.ids(), &self.model.names.columns);
-        let known_ids = if let Queries::Users(_) = self.queries { &self.model.names.rows } else { item_ids };
-        let query_type = IdType::of(query_ids.iter().chain(known_ids));
-        let item_type = IdType::of(item_ids.iter());
+        let (query_role, known_ids) = match self.queries {
+            Queries::Users(_) => (KeyRole::User, &self.model.names.rows),
+            Queries::Items(_) => (KeyRole::Item, item_ids),
+        };
+        let query_type = IdType::of(self.model, query_role, query_ids.iter().chain(known_ids));
+        let item_type = IdType::of(self.model, KeyRole::Item, item_ids.iter());
         let mut write = |rows: &[(usize, i32, ScoredItem)]| {
             let columns: [ArrayRef; 4] = [
                 query_type.to_array(rows.iter().map(|row| query_ids[row.0].clone())),
@@ -136,10 +139,10 @@ enum IdType {
 }
 
 impl IdType {
-    /// Returns `Integer` if that keeps the spelling of all `ids`.
-    fn of<'a>(mut ids: impl Iterator<Item = &'a String>) -> IdType {
+    /// Returns `Integer` if that keeps the spelling of all `ids`, unless the training data declares them as text.
+    fn of<'a>(model: &SavedModel, role: KeyRole, mut ids: impl Iterator<Item = &'a String>) -> IdType {
         let is_integer = |id: &String| id.parse::<i64>().is_ok_and(|integer| integer.to_string() == *id);
-        if ids.all(is_integer) { IdType::Integer } else { IdType::Text }
+        if !model.schema().is_text(role) && ids.all(is_integer) { IdType::Integer } else { IdType::Text }
     }
 
     fn to_array(self, ids: impl Iterator<Item = String>) -> ArrayRef {

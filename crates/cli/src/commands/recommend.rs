@@ -103,7 +103,17 @@ impl Recommend {
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            requested.extend(read_ids(&file.to_string_lossy())?);
+            let ids = read_ids(&file.to_string_lossy())?;
+            let is_header =
+                |id: &String| saved_model.schema().has_named_column(id) && !known_ids.contains(id);
+            let header_lines = usize::from(ids.first().is_some_and(is_header));
+            requested.extend(ids.into_iter().skip(header_lines));
+            if requested.is_empty() {
+                return Err(Error::Usage(format!(
+                    "--users {}: no user IDs; write one per line",
+                    file.display()
+                )));
+            }
         }
         let Some(first) = requested.first() else {
             return Err(Error::Usage(

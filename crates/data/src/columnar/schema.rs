@@ -56,6 +56,8 @@ pub(crate) struct Field {
     pub(crate) is_single_precision: bool,
     /// Whether the first file declares its numbers to be categories, as pandas does for the type `category`.
     pub(crate) is_categorical: bool,
+    /// Whether the source declares the values as text. In a DataFrame, they may still be parsed as numbers.
+    pub(crate) is_declared_text: bool,
     pub(super) key: Key,
 }
 
@@ -245,6 +247,7 @@ pub(super) fn describe(
             is_ignored,
             is_single_precision: false,
             is_categorical: false,
+            is_declared_text: false,
             key,
         }
     };
@@ -264,6 +267,8 @@ pub(super) fn describe(
             scalar_type(data_type).map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
         let mut field = new_field(key, value_type.unwrap_or_else(unsupported), kind);
         field.is_single_precision = is_single_precision(data_type);
+        field.is_declared_text = scalar_type(data_type) == Some(Type::Text)
+            && !schema.field(position).metadata().contains_key(Reader::FORMATTED_COLUMN_KEY);
         field.is_categorical =
             !is_legacy && matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())

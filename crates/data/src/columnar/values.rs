@@ -2,12 +2,12 @@
 
 use super::schema::scalar_type;
 use crate::decode_errors::{catch_panic, decode_error};
+use crate::timestamp;
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef, GenericStringArray, OffsetSizeTrait};
 use arrow_buffer::ScalarBuffer;
 use arrow_schema::{DataType, TimeUnit};
-use chrono::{DateTime, NaiveTime, Timelike};
 use dunlin_error::Result;
 use std::fmt::Write;
 use std::ops::Range;
@@ -264,18 +264,15 @@ impl Values {
             FixedSizeBinary(16) => collect_text(array.as_fixed_size_binary().iter(), push_uuid),
             FixedSizeBinary(_) => collect_text(array.as_fixed_size_binary().iter(), push_bytes),
             Date32 => {
-                format_times(array, |text, days| push_timestamp(text, days * SECONDS_PER_DAY, 1, false))
+                format_times(array, |text, days| timestamp::push(text, days * SECONDS_PER_DAY, 1, false))
             }
-            Date64 => format_times(array, |text, ticks| push_timestamp(text, ticks, 1000, false)),
+            Date64 => format_times(array, |text, ticks| timestamp::push(text, ticks, 1000, false)),
             Timestamp(unit, zone) => format_times(array, |text, ticks| {
-                push_timestamp(text, ticks, ticks_per_second(unit), zone.is_some())
+                timestamp::push(text, ticks, ticks_per_second(unit), zone.is_some())
             }),
-            Time32(unit) | Time64(unit) => {
-                format_times(array, |text, ticks| match to_date_time(ticks, ticks_per_second(unit)) {
-                    Some(time) => push_time(text, time.time()),
-                    None => *text += &ticks.to_string(),
-                })
-            }
+            Time32(unit) | Time64(unit) => format_times(array, |text, ticks| {
+                timestamp::push_time_of_day(text, ticks, ticks_per_second(unit))
+            }),
             other => return Err(decode_error(format!("unexpected values of type {other}"))),
         };
         let nulls = array.nulls().filter(|nulls| nulls.null_count() > 0);
@@ -347,32 +344,6 @@ fn ticks_per_second(unit: &TimeUnit) -> i64 {
         TimeUnit::Microsecond => 1_000_000,
         TimeUnit::Nanosecond => 1_000_000_000,
     }
-}
-
-fn to_date_time(ticks: i64, ticks_per_second: i64) -> Option<chrono::NaiveDateTime> {
-    let nanoseconds = ticks.rem_euclid(ticks_per_second) * (1_000_000_000 / ticks_per_second);
-    DateTime::from_timestamp(ticks.div_euclid(ticks_per_second), nanoseconds as u32)
-        .map(|time| time.naive_utc())
-}
-
-/// Appends a timestamp in the form that the Python package uses for DataFrames.
-fn push_timestamp(text: &mut String, ticks: i64, ticks_per_second: i64, is_utc: bool) {
-    let Some(time) = to_date_time(ticks, ticks_per_second) else { return text.push_str(&ticks.to_string()) };
-    let _ = write!(text, "{}", time.date());
-    if is_utc || time.time() != NaiveTime::MIN {
-        text.push(' ');
-        push_time(text, time.time());
-    }
-    text.push_str(if is_utc { "+00:00" } else { "" });
-}
-
-fn push_time(text: &mut String, time: NaiveTime) {
-    let _ = write!(text, "{:02}:{:02}:{:02}", time.hour(), time.minute(), time.second());
-    let _ = match time.nanosecond() {
-        0 => Ok(()),
-        fraction if fraction % 1000 == 0 => write!(text, ".{:06}", fraction / 1000),
-        fraction => write!(text, ".{fraction:09}"),
-    };
 }
 
 /// One column of a batch.

@@ -82,6 +82,8 @@ pub(super) struct Plan {
     pub(super) is_label_guessed: bool,
     /// Whether the user declared the label categorical, so that every non-empty value is a class.
     pub(super) is_label_verbatim: bool,
+    /// Whether a typed source declares the labels as text.
+    pub(super) is_label_declared_text: bool,
     /// A message that describes an ambiguous label column, which the user must resolve with `--label`.
     pub(super) label_ambiguity: Option<String>,
     /// Whether the suggested fix for `decimal_ambiguity` is `--decimal comma` rather than `--decimal point`.
@@ -395,6 +397,8 @@ impl<'a> Columns<'a> {
             }
             plan.roles[position] = Role::Label;
             plan.is_label_verbatim = categorical.contains(&position) && !self.reader.legacy_rules;
+            plan.is_label_declared_text =
+                self.fields.get(position).is_some_and(|field| field.is_declared_text);
             plan.is_numeric_label = !self.is_text(position) && self.sample.columns[position].has_numbers();
             if !options.needs_class_labels() {
                 self.choose_unit(&mut plan, position, profile);

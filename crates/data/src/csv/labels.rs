@@ -68,9 +68,9 @@ pub(crate) fn is_missing_class(field: &str) -> bool {
     is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
 }
 
-/// Returns whether a label is a code such as `007`, which would change if it were printed as a number.
-fn has_leading_zero(label: &str) -> bool {
-    matches!(label.as_bytes(), [b'0', b'0'..=b'9', ..])
+/// Returns whether a value is a code such as `007`, which would change if it were printed as a number.
+pub(super) fn has_leading_zero(value: &str) -> bool {
+    matches!(value.as_bytes(), [b'0', b'0'..=b'9', ..])
 }
 
 /// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the
@@ -134,8 +134,18 @@ pub(super) fn fractional_label_error(labels: &LabelSet, column_name: &str) -> St
     let snippet = excerpt(label.map_or(b"", Vec::as_slice));
     format!(
         "label {snippet} in column {column_name:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
-         --label NAME selects another column"
+         --label NAME selects another column, and --categorical {column_name:?} makes each value a class"
     )
+}
+
+/// Returns a warning if a label that is declared as text changes by becoming an integer class, as `+1` and `1.0` do.
+pub(super) fn rewritten_label_warning(labels: &LabelSet, plan: &Plan) -> Option<String> {
+    let column_name = plan.names.label.as_ref().filter(|_| plan.is_label_declared_text)?;
+    let mut texts = labels.list.iter().map(|label| String::from_utf8_lossy(label));
+    let label = texts.find(|text| !text.parse::<i64>().is_ok_and(|integer| integer.to_string() == *text))?;
+    Some(format!(
+        "text labels such as {label:?} are read as integers; --categorical {column_name:?} keeps them as written"
+    ))
 }
 
 /// Parses `field` of the weight column named `column_name`.

@@ -2,11 +2,15 @@
 
 use super::categories;
 use super::columns::Plan;
-use super::labels::{LabelSet, find_similar, fractional_label_error, regression_targets, resolve_classes};
+use super::labels::{
+    LabelSet, find_similar, fractional_label_error, regression_targets, resolve_classes,
+    rewritten_label_warning,
+};
 use super::layout::Layout;
 use super::parse_stats::ParseStats;
 use super::parser::ParsedSplit;
 use super::scale_check;
+use super::vocabulary::{has_variants, normalize};
 use super::words::Words;
 use crate::collective::Assignment;
 use crate::dictionary::Entries;
@@ -14,12 +18,13 @@ use crate::one_hot_names::OneHotNames;
 use crate::precision::PrecisionCheck;
 use crate::reader::{LoadedData, Reader};
 use crate::row_builder::{LabelIndex, RowBuilder, finish_splits};
+use crate::spellings::find_equivalent;
 use crate::splits::Splits;
-use crate::{Category, DetectedFormat, Missing, Names, Notes, Schema};
+use crate::{Category, DetectedFormat, KeyRole, Missing, Names, Notes, Schema};
 use dunlin_error::{Error, Result};
 use std::sync::Arc;
 
-/// The number of categories per column that are checked for variant spellings.
+/// The number of categories per column that are compared regardless of case and spacing.
 const MAX_COMPARED_CATEGORIES: usize = 1000;
 
 /// Builds the dataset from the local splits. `precision` covers all splits. All ranks must call this.
@@ -92,8 +97,16 @@ pub(super) fn finish(
     }
     let mut remarks = remarks(&mut plan, &stats, &values, reader);
     remarks.extend(precision.finish(&source, options, |column| plan.names.column_name(column))?);
-    if let (Some([one, other]), None) = (find_similar(classes.iter().map(String::as_str)), training_data) {
+    let similar = find_similar(classes.iter().map(String::as_str))
+        .or_else(|| find_equivalent(classes.iter().map(|class| (0, class.as_str())), normalize).remove(&0));
+    if let (Some([one, other]), None) = (similar, training_data) {
         remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
+    }
+    if training_data.is_none() && needs_classes && classes.is_empty() {
+        remarks.extend(rewritten_label_warning(&label_set, &plan));
+    }
+    if plan.is_label_declared_text {
+        schema.declare_text(KeyRole::Label);
     }
     let mut names = Names { classes, ..plan.names };
     schema.one_hot_values = Arc::new(values);
@@ -168,8 +181,11 @@ fn remarks(plan: &mut Plan, stats: &ParseStats, values: &Entries, reader: Reader
             values_to_compare[*column as usize].push(values.value(index));
         }
     }
-    for (Category { column, .. }, values) in plan.names.categories.iter().zip(values_to_compare) {
-        if let Some([one, other]) = find_similar(values.into_iter()) {
+    let mut equivalent = find_equivalent(values.iter().filter(|(_, value)| has_variants(value)), normalize);
+    for (index, (Category { column, .. }, values)) in
+        plan.names.categories.iter().zip(values_to_compare).enumerate()
+    {
+        if let Some([one, other]) = find_similar(values.into_iter()).or(equivalent.remove(&index)) {
             remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
         }
     }

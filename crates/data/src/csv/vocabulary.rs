@@ -1,6 +1,7 @@
 //! Lookup of categories and classes that tolerates differences in spelling, such as `1` and `1.0`, `true` and
-//! `True`, or different Unicode normalization forms.
+//! `True`, different notations of a timestamp, or different Unicode normalization forms.
 
+use crate::timestamp;
 use foldhash::HashMap;
 use std::borrow::Cow;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
@@ -21,7 +22,7 @@ impl Vocabulary {
             vocabulary.exact.insert(value.into(), index);
             vocabulary
                 .normalized
-                .entry(normalize(value).into())
+                .entry(lookup_key(value).into())
                 .and_modify(|shared| *shared = None)
                 .or_insert(Some(index));
         }
@@ -32,11 +33,11 @@ impl Vocabulary {
         self.exact.get(value).copied()
     }
 
-    /// Returns the index of `value`, or of the only entry that is the same number, boolean or Unicode text.
+    /// Returns the index of `value`, or of the only entry that is the same number, boolean, timestamp or Unicode text.
     pub(super) fn find(&self, value: &str) -> Option<u32> {
         self.get(value)
             .or_else(|| self.get(without_zero_fraction(value)))
-            .or_else(|| *self.normalized.get(&*normalize(value))?)
+            .or_else(|| *self.normalized.get(&*lookup_key(value))?)
     }
 }
 
@@ -59,6 +60,12 @@ pub(super) fn has_variants(value: &str) -> bool {
     value.as_bytes().chunks(8).all(|bytes| bytes.iter().fold(true, |all, byte| all & is_numeric(byte)))
         || !value.is_ascii()
         || is_boolean(value.as_bytes())
+        || timestamp::starts_like_date(value)
+}
+
+/// Extends [`normalize`], which also determines the hashed features of stored models, to timestamps.
+fn lookup_key(value: &str) -> Cow<'_, str> {
+    timestamp::standardize(value).map_or_else(|| normalize(value), Cow::Owned)
 }
 
 #[inline(always)]

@@ -5,8 +5,8 @@
 //! equal value, if there is only one.
 
 use super::ids::Ids;
-use crate::Names;
 use crate::tsv::is_formula;
+use crate::{Names, timestamp};
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -23,7 +23,7 @@ impl KnownIds {
     pub(super) fn new(names: &[String]) -> KnownIds {
         let mut aliases = HashMap::new();
         for (name, index) in names.iter().zip(0..) {
-            let key = canonical(name);
+            let key = lookup_key(name);
             if key != name.as_str() {
                 aliases.entry(key.into_owned()).and_modify(|other| *other = None).or_insert(Some(index));
             }
@@ -37,12 +37,17 @@ impl KnownIds {
     }
 
     fn find_equivalent(&self, id: &[u8]) -> Option<u32> {
-        let key = canonical(std::str::from_utf8(id).ok()?);
+        let key = lookup_key(std::str::from_utf8(id).ok()?);
         match (self.exact.get(key.as_bytes()), self.aliases.get(&*key)) {
             (index, None) | (None, Some(&index)) => index,
             (Some(_), Some(_)) => None,
         }
     }
+}
+
+/// Extends [`canonical`], which also determines stored checksums, to timestamps.
+fn lookup_key(id: &str) -> Cow<'_, str> {
+    timestamp::standardize(id).map_or_else(|| canonical(id), Cow::Owned)
 }
 
 /// Normalizes an ID: writes integers as plain digits, and strips the leading `'` that
@@ -72,7 +77,7 @@ pub(super) fn canonical(id: &str) -> Cow<'_, str> {
 impl Names {
     /// Returns the index of each user in `ids`, or `None` for an unknown one.
     ///
-    /// An ID without an exact match matches the known ID that is the same integer, if there is only one.
+    /// An ID without an exact match matches the known ID that is the same integer or timestamp, if there is only one.
     ///
     /// # Examples
     /// ```

@@ -9,7 +9,7 @@ use crate::csv::is_missing_class;
 use crate::parse::{ParseResult, bad_number};
 use crate::reader::Purpose;
 use crate::splits::Splits;
-use crate::{LoadedData, Missing, Reader, UNKNOWN};
+use crate::{KeyRole, LoadedData, Missing, Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, is_missing, parse_number};
 
@@ -24,7 +24,7 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
         .filter(|position| !matches!(table.fields[*position].kind, FieldKind::Directory | FieldKind::Index));
     let mut sampled_positions = named_columns.map_or_else(|| stored.collect(), Vec::from);
     sampled_positions.retain(|position| *position != ABSENT && table.fields[*position].is_scalar());
-    let layout = Layout::from_sample(
+    let mut layout = Layout::from_sample(
         &table.file,
         dialect,
         &table.sample(splits, &sampled_positions)?,
@@ -32,6 +32,11 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
         (reader, splits.group()),
     )?;
     let [user, item, rating] = layout.columns.by_role;
+    for (role, position) in [(KeyRole::User, user), (KeyRole::Item, item)] {
+        if table.fields[position].is_declared_text {
+            layout.schema.declare_text(role);
+        }
+    }
     if rating == ABSENT
         && named_columns.is_none()
         && reader.purpose != Purpose::Prediction

@@ -5,7 +5,7 @@ use crate::output::{Column, ParquetWriter};
 use arrow_array::builder::StringBuilder;
 use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, StringArray};
 use dunlin::Result;
-use dunlin::data::IdRows;
+use dunlin::data::{IdRows, KeyRole};
 use std::sync::Arc;
 
 /// The size of the encoded rows that are converted to columns together, and the limit for their IDs.
@@ -86,6 +86,8 @@ impl Batcher<'_> {
         let (formatter, saved_model) = (self.formatter, self.formatter.predictor.model());
         let names = formatter.column_names(self.format, self.width);
         let stride = names.len();
+        let has_integer_labels =
+            saved_model.names.classes.is_empty() && !saved_model.schema().is_text(KeyRole::Label);
         let mut columns = self.id_columns(self.pending.len() / (4 * stride))?;
         let id_names = self.ids.as_ref().map_or(&[][..], |ids| &ids.names);
         let end = columns.first().map_or(self.pending.len(), |(_, ids, _)| 4 * stride * ids.len());
@@ -94,7 +96,7 @@ impl Batcher<'_> {
             let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
             let values = words.map(|word| f32::from_le_bytes(*word));
             let is_label = index == 0 && formatter.predicted.is_classification();
-            let array: ArrayRef = if is_label && saved_model.names.classes.is_empty() {
+            let array: ArrayRef = if is_label && has_integer_labels {
                 Arc::new(Int64Array::from_iter_values(
                     classes.map(|class| saved_model.card.shape.classes[class]),
                 ))

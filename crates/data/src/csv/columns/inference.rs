@@ -1,6 +1,7 @@
 //! Inference of column types and of the number format.
 
 use super::{Columns, Plan, Role};
+use crate::csv::labels::has_leading_zero;
 use crate::csv::numbers::{DecimalEvidence, FormattedNumber, parse_unitless};
 use crate::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
 use crate::messages::join_truncated;
@@ -51,9 +52,8 @@ impl Columns<'_> {
 
     /// Returns a sampled integer with a leading zero, as in a postal code.
     pub(super) fn zero_padded_value(&self, position: usize) -> Option<&str> {
-        self.values(position).find(|value| {
-            value.len() > 1 && value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit())
-        })
+        self.values(position)
+            .find(|value| has_leading_zero(value) && value.bytes().all(|byte| byte.is_ascii_digit()))
     }
 
     /// Returns whether a column has unique integers and the name of an ID or a row number.

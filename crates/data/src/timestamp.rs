@@ -1,0 +1,129 @@
+//! The text form of timestamps that are categories or IDs.
+//!
+//! The *standard form* is that of the Python package: `2024-01-31`, `2024-01-31 10:00:00.250000` or, for any time zone,
+//! `2024-01-31 09:00:00+00:00`.
+
+use arrow_schema::TimeUnit;
+use chrono::{DateTime, NaiveDateTime, NaiveTime, Timelike};
+use std::fmt::Write;
+
+const UTC_SUFFIX: &str = "+00:00";
+
+/// Appends a timestamp in the standard form, or its `ticks` if it is out of range.
+pub(crate) fn push(text: &mut String, ticks: i64, ticks_per_second: i64, is_utc: bool) {
+    match from_ticks(ticks, ticks_per_second) {
+        Some(time) => push_date_time(text, time, is_utc),
+        None => *text += &ticks.to_string(),
+    }
+}
+
+/// Works like [`push`] for a time without a date.
+pub(crate) fn push_time_of_day(text: &mut String, ticks: i64, ticks_per_second: i64) {
+    match from_ticks(ticks, ticks_per_second) {
+        Some(time) => push_time(text, time.time()),
+        None => *text += &ticks.to_string(),
+    }
+}
+
+/// Adds the zeros that the standard form omits, because pandas parses a column only if it has a single format.
+pub(crate) fn pad(text: &mut String, unit: TimeUnit) {
+    let zeros = match unit {
+        TimeUnit::Second => "0000-00-00 00:00:00",
+        TimeUnit::Millisecond | TimeUnit::Microsecond => "0000-00-00 00:00:00.000000",
+        TimeUnit::Nanosecond => "0000-00-00 00:00:00.000000000",
+    };
+    // Years without four digits have other lengths.
+    if starts_like_date(text) {
+        let end = text.trim_end_matches(UTC_SUFFIX).len();
+        text.insert_str(end, zeros.get(end..).unwrap_or_default());
+    }
+}
+
+/// Returns whether `text` has the hyphens of `YYYY-MM-DD`.
+#[inline]
+pub(crate) fn starts_like_date(text: &str) -> bool {
+    matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', _, _, ..])
+}
+
+/// Returns the standard form of an ISO 8601 date with a time, or `None` for other text.
+pub(crate) fn standardize(text: &str) -> Option<String> {
+    parse(text).map(|(time, is_utc)| to_text(time, is_utc))
+}
+
+/// Works like [`standardize`], but omits the time zone, as a program does that stores UTC as naive timestamps.
+pub(crate) fn standardize_as_naive(text: &str) -> Option<String> {
+    parse(text).map(|(time, _)| to_text(time, false))
+}
+
+/// Parses a timestamp, and returns whether it has a time zone. If so, it is converted to UTC.
+fn parse(text: &str) -> Option<(NaiveDateTime, bool)> {
+    if !starts_like_date(text) {
+        return None;
+    }
+    let text = text.replacen('T', " ", 1);
+    let naive = |format| Some((NaiveDateTime::parse_from_str(&text, format).ok()?, false));
+    let parsed = ["%F %T%.f", "%F %R"].into_iter().find_map(naive);
+    // Without seconds, an offset cannot be told from the end of a range such as `10:00-11:00`.
+    let parsed = parsed.or_else(|| Some((naive("%F %RZ")?.0, true)));
+    parsed.or_else(|| Some((DateTime::parse_from_str(&text, "%F %T%.f%#z").ok()?.naive_utc(), true)))
+}
+
+fn from_ticks(ticks: i64, ticks_per_second: i64) -> Option<NaiveDateTime> {
+    let nanoseconds = ticks.rem_euclid(ticks_per_second) * (1_000_000_000 / ticks_per_second);
+    DateTime::from_timestamp(ticks.div_euclid(ticks_per_second), nanoseconds as u32)
+        .map(|time| time.naive_utc())
+}
+
+fn to_text(time: NaiveDateTime, is_utc: bool) -> String {
+    let mut text = String::new();
+    push_date_time(&mut text, time, is_utc);
+    text
+}
+
+fn push_date_time(text: &mut String, time: NaiveDateTime, is_utc: bool) {
+    let _ = write!(text, "{}", time.date());
+    if is_utc || time.time() != NaiveTime::MIN {
+        text.push(' ');
+        push_time(text, time.time());
+    }
+    text.push_str(if is_utc { UTC_SUFFIX } else { "" });
+}
+
+fn push_time(text: &mut String, time: NaiveTime) {
+    let _ = write!(text, "{:02}:{:02}:{:02}", time.hour(), time.minute(), time.second());
+    let _ = match time.nanosecond() {
+        0 => Ok(()),
+        fraction if fraction % 1000 == 0 => write!(text, ".{:06}", fraction / 1000),
+        fraction => write!(text, ".{fraction:09}"),
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn common_notations_have_one_standard_form() {
+        for (text, expected) in [
+            ("2024-01-31T00:00:00.000000", "2024-01-31"),
+            ("2024-01-31 10:00", "2024-01-31 10:00:00"),
+            ("2024-01-31T10:00:00.25", "2024-01-31 10:00:00.250000"),
+            ("2024-01-31T10:00:00.000Z", "2024-01-31 10:00:00+00:00"),
+            ("2024-01-31T10:00Z", "2024-01-31 10:00:00+00:00"),
+            ("2024-01-31 00:30:00+01", "2024-01-30 23:30:00+00:00"),
+            ("2024-01-31T10:00:00.000000001-0530", "2024-01-31 15:30:00.000000001+00:00"),
+        ] {
+            assert_eq!(standardize(text).as_deref(), Some(expected), "{text}");
+        }
+        assert_eq!(standardize_as_naive("2024-01-31T01:00:00+01:00").as_deref(), Some("2024-01-31"));
+    }
+
+    #[test]
+    fn other_text_has_none() {
+        for text in
+            ["2024-02-30 10:00", "2024-01-31 10:00 gate 4", "2024-01-31-1000", "2024-01-31 10:00-11:00"]
+        {
+            assert_eq!(standardize(text), None, "{text}");
+        }
+    }
+}
