@@ -20,7 +20,7 @@ from .loss_ambiguities import find_ambiguities
 from .loss_policy import LossPolicy
 from .normalization import LaneLoss
 
-#: The largest batch that is compared with plain PyTorch.
+#: The largest number of distinct samples that are compared with plain PyTorch.
 MAX_COMPARED_SAMPLES = 64
 #: The factor by which the weight of a term may grow before it is compared again.
 _MAX_WEIGHT_GROWTH = 10

@@ -57,6 +57,9 @@ _ABSOLUTE_TOLERANCE = 1e-7
 #: Rounding can have much larger effects, for example by flipping a ReLU. A difference therefore counts only if it is
 #: `_NOISE_MARGIN` times larger than the effect of changing the weights by the fraction `_JITTER`.
 _JITTER, _NOISE_MARGIN = 1e-5, 4
+#: PyTorch adds some gradients serially over all pixels or tokens, with errors of up to a few percent. Those change only
+#: if the terms change as much, so the jittered steps also scale the loss, and unscale the gradients.
+_JITTER_LOSS_SCALES = (1.031, 0.983)
 #: The gradient scales of the compared optimizer steps. They expose thresholds and statistics over all parameters.
 _UPDATE_SCALES = (1.0, 1e3, 1e-3, 1.0)
 #: How long gradients keep their sign in the comparisons for a statistic that takes effect slowly, such as the step size
@@ -144,7 +147,7 @@ def verify(
         findings.differences += _find_shared_changes(model, optimizer, reference)
     if lanes > 1 and not findings.differences:
         findings.coverage = Coverage()  # one micro-batch has shown nothing about how several are combined
-        _compare_micro_batches(model, micro_batch, lanes, exact, findings)
+        _compare_micro_batches(model, micro_batch, lanes, exact, activation_mib, findings)
     return findings
 
 
@@ -157,17 +160,21 @@ def verify_micro_batches(
     with findings.attempt():  # a failure to load a sample must not end the run
         model = _with_fixed_samples(model, micro_batch, activation_mib, trigger.samples)
         model.shared_streams = trigger.origin
-        _compare_micro_batches(model, micro_batch, lanes, exact, findings, trigger.sizes if trigger.trait else ())
+        leading = trigger.sizes if trigger.trait else ()
+        _compare_micro_batches(model, micro_batch, lanes, exact, activation_mib, findings, leading)
     if findings.policy.gather is not Gather.ALWAYS:
         findings.policy = replace(findings.policy, gather=policy.gather)
     return findings
 
 
+def _max_samples(micro_batch: int, activation_mib: float) -> int:
+    """Returns the size of the largest batch whose activations a comparison may hold."""
+    return int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9))
+
+
 def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, preferred: Sequence[int] = ()) -> Model:
     """Returns `model` with a dataset of the samples to compare: the `preferred` ones, repeated, or else random ones."""
-    sample_count = max(
-        _MIN_SAMPLES, min(MAX_COMPARED_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
-    )
+    sample_count = max(_MIN_SAMPLES, min(MAX_COMPARED_SAMPLES, _max_samples(micro_batch, activation_mib)))
     model.reseed(0, 0, DATA_STREAM)
     indices = preferred or random.Random(0).choices(range(len(model.dataset)), k=sample_count)
     # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
@@ -178,7 +185,13 @@ def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, p
 
 
 def _compare_micro_batches(
-    model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings, leading: Sequence[int] = ()
+    model: Model,
+    micro_batch: int,
+    lanes: int,
+    exact: bool,
+    activation_mib: float,
+    findings: Findings,
+    leading: Sequence[int] = (),
 ) -> None:
     """Compares several splits of the dataset. One of them has the `leading` sizes, as far as there are samples."""
     sample_count, model = len(model.dataset), copy(model)
@@ -198,8 +211,17 @@ def _compare_micro_batches(
     bounds = sorted({0, *(min(end, kept) for end in accumulate(leading))})
     if len(bounds) > 2 and (original := [end - start for start, end in pairwise(bounds)]) not in splits:
         splits.append(original)
+    batch = micro_batch * lanes
     with findings.attempt():
-        _compare_splits(model, splits, micro_batch * lanes, exact, findings)
+        _compare_splits(model, splits, batch, exact, findings)
+        # A loss may combine samples only in large batches, as the mean of the 256 largest errors does.
+        size = min(batch, _max_samples(micro_batch, activation_mib))
+        is_decided = findings.differences or findings.skip_reasons or findings.policy.gather is Gather.ALWAYS
+        if size > sample_count and not is_decided:
+            model.dataset = list(islice(cycle(model.dataset), size))
+            large_split = [first := min(micro_batch, size // 2), size - first]
+            if _Reference(model, size, is_split=True).compare(large_split, findings):
+                _compare_splits(model, [*splits, large_split], batch, exact, findings)
 
 
 class _Reference:
@@ -301,28 +323,14 @@ class _Reference:
         if self.is_random:  # the effect of randomness must not be mistaken for rounding noise
             return []
         with self.mode():
-            steps = [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
-        # oneDNN sums the gradient of a convolution's bias serially. On large images, that has an error of 0.1%, which
-        # depends on the batch size but hardly on the weights.
-        modules = nn.ModuleList(self._model.layers).modules()
-        if any(isinstance(module, nn.modules.conv._ConvNd) for module in modules) and not self.is_low_precision:
-            with self.mode(), _without_onednn():
-                steps.append(_plain_step(self._model, self._samples))
-        return steps
+            return [
+                _plain_step(self._model, self._samples, jitter=jitter, loss_scale=scale)
+                for jitter, scale in zip((_JITTER, -_JITTER), _JITTER_LOSS_SCALES, strict=True)
+            ]
 
     def mode(self) -> AbstractContextManager[ComparisonMode | None]:
         """Returns the context for any step that is compared with this one."""
         return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
-
-
-@contextmanager
-def _without_onednn() -> Iterator[None]:
-    backend: Any = torch.backends.mkldnn
-    was_enabled, backend.enabled = backend.enabled, False
-    try:
-        yield
-    finally:
-        backend.enabled = was_enabled
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -425,7 +433,9 @@ def _sample_sizes(model: Model) -> list[int]:
     return [0] * len(model.dataset)
 
 
-def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
+def _plain_step(
+    model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0, loss_scale: float = 1
+) -> _Step:
     """Runs plain PyTorch. With `jitter`, each weight first changes by up to that fraction, as if by rounding."""
     with model.dry_run(changes_weights=bool(jitter)) as saved, model.ties.restored():
         generator = torch.Generator().manual_seed(0)
@@ -442,7 +452,9 @@ def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = Non
         loss = model.run_loss(value, target)
         buffers = _buffers(model)  # activation checkpointing would update them a second time
         if loss.requires_grad:
-            loss.backward()
+            loss.backward(torch.full_like(loss, loss_scale))
+        for parameter in trainable(nn.ModuleList(model.layers)) if loss_scale != 1 else []:
+            parameter.grad = None if parameter.grad is None else parameter.grad / loss_scale
         return _Step(float(loss.detach()), _gradients(model), buffers, size)
 
 

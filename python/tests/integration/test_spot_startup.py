@@ -244,6 +244,29 @@ def test_rounding_in_the_bias_gradient_of_large_images_is_not_a_difference():
     assert_matches_plain(make, state_rtol=1e-3)
 
 
+def test_rounding_in_the_embedding_gradient_of_long_sequences_is_not_a_difference():
+    def make():
+        model = nn.Sequential(nn.Embedding(4, 8), nn.LayerNorm(8), nn.Linear(8, 2))
+        data = torch.utils.data.TensorDataset(torch.randint(4, (16, 4096)), (torch.rand(16, 4096) < 0.05).long())
+        return Program(model, lambda x, y: F.cross_entropy(x.flatten(0, 1), y.flatten()), data, global_batch=8)
+
+    assert_matches_plain(make, loss_atol=1e-4, state_rtol=1e-2)
+
+
+def test_a_loss_that_combines_samples_only_in_large_batches_is_exact_or_rejected():
+    def make(hardest, wrap=lambda layer: layer):
+        def loss(output, target):
+            return (output - target).square().flatten().topk(min(hardest, len(target))).values.mean()
+
+        data = torch.utils.data.TensorDataset(torch.randn(2048, 6), torch.randn(2048, 1))
+        return Program(wrap(nn.Linear(6, 1)), loss, data, global_batch=1024, micro_batches=4)
+
+    assert_matches_plain(lambda: make(1024))
+    assert_matches_plain(lambda: make(600, nn.Sequential))
+    with pytest.raises(ValueError, match="cannot be a function of the whole batch"):
+        make(600).train()
+
+
 def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
     # The offset cancels, but rounds the activations differently for each batch size.
     layer = Apply(lambda x: ((x + 1e3 + len(x) / 7) - (1e3 + len(x) / 7)).relu())
