@@ -36,6 +36,8 @@ class ComparisonMode(Interceptor):
         self._activations = WeakValueDictionary[int, Tensor]()
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
+        #: The sizes of all results, in elements.
+        self.result_sizes: set[int] = set()
         #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.
         self.settings: list[str] = []
 
@@ -67,6 +69,7 @@ class ComparisonMode(Interceptor):
             result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
             self.is_low_precision |= tensor.is_cuda or is_half(tensor)
+            self.result_sizes.add(tensor.numel())
         return result
 
     def _call_precisely(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

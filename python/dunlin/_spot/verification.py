@@ -48,6 +48,8 @@ from .vector import Vector
 
 #: Further bounds on the compared batch. Three samples are the fewest that can be split unevenly.
 _MIN_SAMPLES, _MAX_ACTIVATION_MIB = 3, 256
+#: The largest intermediate tensor of a comparison with repeated samples. Frozen layers create these but save none.
+_MAX_INTERMEDIATE_ELEMENTS = 2**24
 #: The largest output of a global batch that the leader gathers.
 _MAX_GATHERED_MIB = 256
 #: Relative tolerances for values, and for the gradient or the update of each layer.
@@ -79,6 +81,8 @@ class Findings:
     coverage: Coverage = field(default_factory=Coverage)
     #: For each policy, the largest relative error of a custom loss that was tolerated because of low precision.
     tolerated_errors: dict[LossPolicy, float] = field(default_factory=dict)
+    #: The number of elements in the largest intermediate tensor of the compared batch.
+    largest_intermediate: int = 1
 
     @property
     def tolerated_error(self) -> float:
@@ -215,7 +219,8 @@ def _compare_micro_batches(
     with findings.attempt():
         _compare_splits(model, splits, batch, exact, findings)
         # A loss may combine samples only in large batches, as the mean of the 256 largest errors does.
-        size = min(batch, _max_samples(micro_batch, activation_mib))
+        limit = sample_count * _MAX_INTERMEDIATE_ELEMENTS // findings.largest_intermediate
+        size = min(batch, limit, _max_samples(micro_batch, activation_mib))
         is_decided = findings.differences or findings.skip_reasons or findings.policy.gather is Gather.ALWAYS
         if size > sample_count and not is_decided:
             model.dataset = list(islice(cycle(model.dataset), size))
@@ -247,6 +252,11 @@ class _Reference:
         """Runs the step in the current state of the script, and also returns the mode that has observed it."""
         with self.mode() as mode:
             return _plain_step(self._model, self._samples), mode
+
+    def largest_intermediate(self) -> int:
+        """Returns the number of elements in the step's largest tensor, ignoring views and copies of weights."""
+        sizes = self._step_mode.result_sizes if self._step_mode else set()
+        return max(sizes - {weight.numel() for weight in nn.ModuleList(self._model.layers).parameters()} | {1})
 
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
@@ -355,6 +365,7 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     """Selects a policy with which all `splits` match plain PyTorch, or records a difference."""
     references = {total: _Reference(model, total, is_split=True) for total in set(map(sum, splits))}
     first = references[sum(splits[0])]
+    findings.largest_intermediate = first.largest_intermediate()
     # Gathering needs `exact`, because the repeated forward pass must reproduce the outputs that the leader has
     # differentiated.
     restriction = None if exact else "with exact=False"

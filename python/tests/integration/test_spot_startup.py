@@ -267,6 +267,18 @@ def test_a_loss_that_combines_samples_only_in_large_batches_is_exact_or_rejected
         make(600).train()
 
 
+@pytest.mark.filterwarnings("error:could not compare")
+def test_the_comparison_does_not_pass_a_huge_batch_through_frozen_layers():
+    class Wide(nn.Module):
+        def forward(self, x):
+            assert len(x) <= 256, "out of memory"
+            return x[..., None].expand(-1, -1, 2**14)[..., 0]
+
+    data = torch.utils.data.TensorDataset(torch.randn(1024, 6), torch.randn(1024, 1))
+    program = Program(nn.Sequential(Wide(), nn.Linear(6, 1)), F.mse_loss, data, global_batch=1024, micro_batches=16)
+    assert len(program.train()) == 1
+
+
 def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
     # The offset cancels, but rounds the activations differently for each batch size.
     layer = Apply(lambda x: ((x + 1e3 + len(x) / 7) - (1e3 + len(x) / 7)).relu())
