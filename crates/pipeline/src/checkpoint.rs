@@ -8,6 +8,7 @@
 
 mod layer_store;
 mod manifest;
+mod stored_layer;
 mod upload;
 
 use crate::background::BackgroundTask;
@@ -20,7 +21,8 @@ pub(crate) use layer_store::{LayerStore, RunLayerStore};
 use manifest::Manifest;
 use std::path::Path;
 use std::sync::Arc;
-pub(crate) use upload::Upload;
+pub(crate) use stored_layer::{LayerFile, StoredLayer};
+pub(crate) use upload::start_upload;
 
 const DIRECTORY: &str = "saved";
 const GLOBAL_VALUES_FILE: &str = "settled";
@@ -56,7 +58,7 @@ struct Checkpoint {
 }
 
 impl Checkpoint {
-    fn open(directory: Store, steps: u64) -> std::result::Result<Checkpoint, ReadError> {
+    fn open(directory: Store, steps: u64) -> ReadResult<Checkpoint> {
         let bytes = read_file(&directory, manifest::FILE)?;
         if let Some(format) = Manifest::format_of(&bytes).filter(|format| *format > manifest::FORMAT) {
             let text = format!(
@@ -68,63 +70,66 @@ impl Checkpoint {
         Ok(Checkpoint { manifest: Manifest::parse(&bytes, steps).map_err(ReadError::Damaged)?, directory })
     }
 
-    fn verified_file(&self, name: &str) -> std::result::Result<Vec<u8>, ReadError> {
+    fn verified_file(&self, name: &str) -> ReadResult<Vec<u8>> {
         let bytes = read_file(&self.directory, name)?;
         self.manifest.verify(name, &bytes).map_err(ReadError::Damaged)?;
         Ok(bytes)
     }
 
-    fn layer(&self, layer: u32) -> std::result::Result<Vec<u8>, ReadError> {
-        self.verified_file(&layer_file(layer))
+    fn layer(&self, layer: u32) -> StoredLayer {
+        let checksum = self.manifest.checksum_of(&layer_file(layer)).map(String::from);
+        StoredLayer { directory: self.directory.location().into(), layer, checksum }
     }
 
     /// Verifies all files, and returns the global values. With `loads_layers`, also loads the layers into `model`.
-    fn read(
-        &self,
-        model: &mut dyn TensorModel,
-        loads_layers: bool,
-    ) -> std::result::Result<Buffer, ReadError> {
+    fn read(&self, model: &mut dyn TensorModel, loads_layers: bool) -> ReadResult<Buffer> {
         for layer in 0..self.manifest.spec.layers {
-            let state = self.layer(layer)?;
-            if !self.manifest.has_checksums()
-                && let Some(damage) = model.find_damage(&state).map_err(ReadError::Fatal)?
+            let stored = self.layer(layer);
+            if stored.checksum.is_some() && !loads_layers {
+                stored.scan(|_, _| Ok(()))?;
+                continue;
+            }
+            let state = stored.read()?;
+            if stored.checksum.is_none()
+                && let Some(damage) = model.find_damage(state.bytes())?
             {
                 return Err(ReadError::Damaged(format!("{}: {damage}", layer_file(layer))));
             }
             if loads_layers {
-                model.restore(layer, into_shared(state)).map_err(ReadError::Fatal)?;
+                model.restore(layer, Arc::new(state))?;
             }
         }
         Ok(Buffer::from(&self.verified_file(GLOBAL_VALUES_FILE)?[..]))
     }
 }
 
-/// Converts a stored layer for [`TensorModel::restore`], and frees each part of the original once it is copied.
-pub(crate) fn into_shared(mut state: Vec<u8>) -> Arc<Buffer> {
-    const PARTS: usize = 16;
-    let mut buffer = Buffer::zeroed(state.len());
-    for part in buffer.bytes_mut().rchunks_mut(state.len() / PARTS + 1) {
-        let start = state.len() - part.len();
-        part.copy_from_slice(&state[start..]);
-        state.truncate(start);
-        state.shrink_to_fit();
-    }
-    Arc::new(buffer)
+/// Returns a form of the path or URL `location` that does not depend on the working directory, for other processes.
+fn shared_location(location: &Path) -> String {
+    let is_local = !location.to_str().is_some_and(dunlin_store::is_url);
+    let absolute = std::path::absolute(location).ok().filter(|_| is_local);
+    absolute.as_deref().unwrap_or(location).to_string_lossy().into()
 }
 
 fn layer_file(layer: u32) -> String {
     format!("layer-{layer}")
 }
 
-fn read_file(directory: &Store, name: &str) -> std::result::Result<Vec<u8>, ReadError> {
-    let bytes = directory.get(name).map_err(|error| ReadError::Fatal(error.into()))?;
-    bytes.ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))
+fn read_file(directory: &Store, name: &str) -> ReadResult<Vec<u8>> {
+    directory.get(name)?.ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))
 }
+
+type ReadResult<T> = std::result::Result<T, ReadError>;
 
 enum ReadError {
     /// An older checkpoint may be used instead.
     Damaged(String),
     Fatal(Error),
+}
+
+impl<E: Into<Error>> From<E> for ReadError {
+    fn from(error: E) -> ReadError {
+        ReadError::Fatal(error.into())
+    }
 }
 
 /// Finds the newest intact checkpoint and, with `loads_layers`, loads it into `model`. Returns its progress, if
@@ -143,8 +148,7 @@ pub(crate) fn restore(
     let checkpoints = list(&RunReader::open(run_dir.location())?)?;
     for (steps, directory) in &checkpoints {
         let global_values = Checkpoint::open(directory.clone(), *steps).and_then(|checkpoint| {
-            check_same_run(run_dir.location(), &checkpoint.manifest.spec, spec, *steps)
-                .map_err(ReadError::Fatal)?;
+            check_same_run(run_dir.location(), &checkpoint.manifest.spec, spec, *steps)?;
             checkpoint.read(model, loads_layers)
         });
         match global_values {

@@ -382,6 +382,9 @@ impl Leader {
             (PipelineMessage::UploadDone { view, checksums }, _) => {
                 self.record_upload(id, view, checksums, now)?
             }
+            (PipelineMessage::DownloadFailed { error }, _) => {
+                self.record_storage_failure(id, "download", &error)
+            }
             (PipelineMessage::ProbeReply, _) => {
                 if let Some(link) = self.prober.on_reply(id, now) {
                     self.stage_balancer.record_link(link);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::checkpoint::StoredLayer;
 use crate::history::{Commit, History};
 use crate::model::TrainingSpec;
 
@@ -149,6 +150,8 @@ pub(crate) enum PipelineMessage {
         tag: StepTag,
         layer: u32,
         offset: usize,
+        /// Whether the reply may be [`PipelineMessage::DownloadLayer`] instead.
+        can_download: bool,
     },
     LayerState {
         tag: StepTag,
@@ -311,6 +314,15 @@ pub(crate) enum PipelineMessage {
         view: u64,
         checksums: Vec<(u32, u64)>,
     },
+    /// Full-model replica to worker: download the requested layer from the checkpoint.
+    DownloadLayer {
+        tag: StepTag,
+        stored: StoredLayer,
+    },
+    /// Worker to leader: a download has failed, so it fetches its layers through the leader.
+    DownloadFailed {
+        error: String,
+    },
     /// Between the [data planes](crate::DataPlane) of two workers, which define the body.
     DataPlaneSignal {
         generation: StepTag,
@@ -352,6 +364,7 @@ impl PipelineMessage {
                 | PipelineMessage::SaveDone { .. }
                 | PipelineMessage::UploadStarted { .. }
                 | PipelineMessage::UploadDone { .. }
+                | PipelineMessage::DownloadFailed { .. }
         )
     }
 }

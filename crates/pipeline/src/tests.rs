@@ -17,7 +17,7 @@ use crate::model::{TrainingSpec, split_range};
 use crate::protocol::{Envelope, Machine, PipelineMessage, Term};
 use crate::tensor_model::TensorModel;
 use crate::worker::{StopReason, Worker};
-use dunlin_comm::Buffer;
+use dunlin_comm::{Buffer, Error};
 use dunlin_rng::{Stream, cases, stream};
 use dunlin_spot::Layout;
 use rollback::MemoryStore;
@@ -331,6 +331,13 @@ impl Simulation {
         match self.workers.get_mut(&link.1) {
             Some((worker, toy)) => {
                 worker.handle(toy, &link.0, header, body).unwrap();
+                if self.store.as_ref().is_some_and(|store| !store.is_shared) {
+                    while let Some(request) = worker.download_requests.pop() {
+                        worker
+                            .finish_download(toy, &request, Err(Error::Body("it is missing".into())))
+                            .unwrap();
+                    }
+                }
                 if let Some(request) = worker.upload_request.take() {
                     let layers =
                         request.layers.iter().map(|layer| (*layer, toy.state(*layer).unwrap())).collect();
@@ -366,6 +373,7 @@ impl Simulation {
         }
         let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];
+        let is_shared = self.store.as_ref().is_some_and(|store| store.is_shared);
         match self.workers.get_mut(name) {
             // An upload takes about as long as a step, and one in ten fails.
             Some((worker, _)) if self.uploads.contains_key(name) && stream.below(20) == 0 => {
@@ -373,8 +381,16 @@ impl Simulation {
                 let checksums = self.store.as_ref().unwrap().upload(&destination, layers);
                 worker.report_upload(
                     view,
-                    if stream.below(10) > 0 { Ok(checksums) } else { Err("503".into()) },
+                    if is_shared && stream.below(10) > 0 { Ok(checksums) } else { Err("503".into()) },
                 );
+            }
+            // One download in ten fails too.
+            Some((worker, toy)) if !worker.download_requests.is_empty() => {
+                let request =
+                    worker.download_requests.swap_remove(stream.below(worker.download_requests.len()));
+                let state = self.store.as_mut().unwrap().download(&request.stored);
+                let state = if stream.below(10) > 0 { state } else { Err(Error::Body("503".into())) };
+                worker.finish_download(toy, &request, state).unwrap();
             }
             Some(_) if self.slow_worker == Some(name) && stream.below(10) > 0 => {}
             Some((worker, toy)) => worker.run_next_pass(toy).map(|_| ()).unwrap(),

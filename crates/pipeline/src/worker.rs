@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use step::StepState;
+pub(crate) use transfer::DownloadRequest;
 use transfer::UploadRequest;
 
 /// The state of one worker.
@@ -64,6 +65,10 @@ pub(crate) struct Worker {
     pub(crate) store: Option<Box<dyn LayerStore>>,
     /// The layers that the driver must copy and upload before it passes on another message.
     pub(crate) upload_request: Option<UploadRequest>,
+    /// The downloads that the driver must start.
+    pub(crate) download_requests: Vec<DownloadRequest>,
+    /// Whether a download has failed, and no upload has succeeded since.
+    has_download_failed: bool,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
     pending_gradient: Option<Box<dyn Tensor>>,
     global_values: Arc<Buffer>,
@@ -152,6 +157,8 @@ impl Worker {
             outgoing_layers: BTreeMap::new(),
             store: None,
             upload_request: None,
+            download_requests: Vec::new(),
+            has_download_failed: false,
             pending_gradient: None,
             global_values,
             notice: None,
@@ -326,8 +333,11 @@ impl Worker {
                 self.history = history;
                 self.start_layout(model, (view, steps), role, fetch, body)?;
             }
-            PipelineMessage::FetchLayer { layer, offset, .. } => {
-                self.send_part(model, from, layer, offset)?
+            PipelineMessage::FetchLayer { layer, offset, can_download, .. } => {
+                self.answer_fetch(model, from, (layer, offset), can_download)?
+            }
+            PipelineMessage::DownloadLayer { tag, stored } if self.fetching.contains(&stored.layer) => {
+                self.download_requests.push(DownloadRequest { tag, from: from.into(), stored })
             }
             PipelineMessage::LayerState { layer, offset, size, .. } if self.fetching.contains(&layer) => {
                 self.receive_part(model, from, (layer, offset, size), &body)?;
@@ -485,6 +495,7 @@ fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
     match header {
         PipelineMessage::FetchLayer { tag, .. }
         | PipelineMessage::LayerState { tag, .. }
+        | PipelineMessage::DownloadLayer { tag, .. }
         | PipelineMessage::UploadLayers { tag, .. }
         | PipelineMessage::Activation { tag, .. }
         | PipelineMessage::ActivationGradient { tag, .. }

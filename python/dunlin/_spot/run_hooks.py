@@ -22,6 +22,7 @@ _WARNING_PREFIXES = (
     "rejected a worker",
     "the leader rejected",
     "failed to save a checkpoint",
+    "failed to download a checkpoint",
     "failed to write the ledger",
     "retrying micro-batch",
     "lost the step",

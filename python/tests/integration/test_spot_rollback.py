@@ -2,7 +2,7 @@
 
 usage: test_spot_rollback.py OUT STAGES STEPS [OPTION]...
 
-The options are kill-STEP, other-schedule, slow-loss, wrong-secret, validate, peek and small-workers.
+The options are kill-STEP, other-schedule, slow-loss, wrong-secret, unshared, validate, peek and small-workers.
 
 The variable RUN_URL replaces the run directory OUT.
 """
@@ -71,6 +71,9 @@ def train(out, stages, steps, *faults):
 
     settings = {"global_batch": 16, "micro_batches": 4, "clip": 0.5, "save_every": 1e9, "leader_copy": False}
     dataset, settings["out"] = TensorDataset(words, words.roll(1)), os.environ.get("RUN_URL", out)
+    if "unshared" in faults:  # The path then means another directory on the workers, as it would on another host.
+        os.chdir(out.parent if is_worker else out)
+        settings["out"] = "/proc/self/cwd"
     seen = {}
 
     def record(progress):
@@ -113,11 +116,22 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
     assert rollbacks(tmp_path) == [
         "lost the steps from 5 to 6, which no checkpoint or worker holds; resuming after step 4"
     ]
+    assert not [event for event in ledger(tmp_path, "remark") if "cannot use the run directory" in event["text"]]
 
 
-def test_workers_upload_their_layers_to_a_bucket(tmp_path, monkeypatch, expected):
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_leader_transfers_checkpoints_for_workers_without_its_directory(tmp_path, expected):
+    found = train_distributed(tmp_path, 2, STEPS, "kill-6", "unshared", workers=2)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert len(rollbacks(tmp_path)) == 1
+    assert sum("cannot use the run directory" in event["text"] for event in ledger(tmp_path, "remark")) == 1
+
+
+def test_workers_keep_their_layers_in_a_bucket(tmp_path, monkeypatch, expected):
     with run_in_a_bucket(tmp_path, monkeypatch):
-        assert "failed to save" not in launch(__file__, tmp_path, 2, 4, "validate", workers=2).stderr
+        log = launch(__file__, tmp_path, 2, 4, "kill-2", "validate", workers=2).stderr
+        assert "restarting from scratch" in log
+        assert "through the leader" not in log
         first_losses, _, first_validations, first_seen = torch.load(tmp_path / "result.pt")
         log = launch(__file__, tmp_path, 2, STEPS, "kill-6", "wrong-secret", "validate", workers=2).stderr
     losses, state, validations, seen = torch.load(tmp_path / "result.pt")
@@ -126,7 +140,8 @@ def test_workers_upload_their_layers_to_a_bucket(tmp_path, monkeypatch, expected
     alone = train(tmp_path / "alone", None, STEPS, "validate")
     torch.testing.assert_close([first_validations | validations, first_seen | seen], alone[2:], rtol=0, atol=0)
     assert "resuming after step 4" in log
-    assert "will retry through the leader: a worker on" in log
+    for action in "save", "download":
+        assert f"failed to {action} a checkpoint, will retry through the leader: a worker on" in log
     assert "a-wrong-secret" not in log
 
 

@@ -45,8 +45,10 @@ impl Manifest {
         Ok(manifest)
     }
 
-    pub(super) fn has_checksums(&self) -> bool {
-        self.format > 0 || !self.checksums.is_empty()
+    /// Returns the checksum that the file `name` must have, if the format has any. An unlisted file matches none.
+    pub(super) fn checksum_of(&self, name: &str) -> Option<&str> {
+        let has_checksums = self.format > 0 || !self.checksums.is_empty();
+        has_checksums.then(|| self.checksums.get(name).map_or("", String::as_str))
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) {
@@ -58,14 +60,19 @@ impl Manifest {
     }
 
     pub(super) fn verify(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        if self.has_checksums() && self.checksums.get(name) != Some(&to_hex(checksum(bytes))) {
-            return Err(format!("{name} does not match its checksum"));
-        }
-        Ok(())
+        compare(name, self.checksum_of(name), checksum(bytes))
     }
 
     fn settings(&self, steps: u64) -> Vec<u8> {
         postcard::to_stdvec(&(&self.spec, steps)).unwrap_or_default()
+    }
+}
+
+/// Compares the `actual` checksum of the file `name` with the result of [`Manifest::checksum_of`].
+pub(super) fn compare(name: &str, expected: Option<&str>, actual: u64) -> Result<(), String> {
+    match expected.is_none_or(|expected| expected == to_hex(actual)) {
+        true => Ok(()),
+        false => Err(format!("{name} does not match its checksum")),
     }
 }
 

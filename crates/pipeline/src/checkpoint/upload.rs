@@ -1,21 +1,21 @@
-//! A worker's upload of its own layers to a checkpoint in a bucket.
+//! A worker's upload of its own layers to a checkpoint in a bucket or a shared directory.
 //!
 //! A stage may have no memory for a second copy of its state, so the layers are first copied to a temporary file, one
 //! at a time. A background thread uploads them from there while training continues.
 
-use super::{layer_file, manifest};
-use crate::background::BackgroundTask;
+use super::stored_layer::{temporary_file, write_temporary};
+use super::{layer_file, manifest, shared_location};
+use crate::background::{StorageTask, TaskProgress};
 use crate::serialized_layer::{SerializedLayer, parts};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
-use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
 use dunlin_store::{RunWriter, Staged, Store, Takeover};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::hash::Hasher;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Weak};
+use std::path::{Component, Path};
+use std::sync::Arc;
 
 /// The location of a staged checkpoint.
 #[derive(Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub(super) struct Destination {
 impl Destination {
     pub(super) fn new(run: &RunWriter, staged: &Staged) -> Destination {
         let (takeover, key) = (run.takeover().clone(), staged.key().into());
-        Destination { run: run.store().location().to_string_lossy().into(), takeover, key }
+        Destination { run: shared_location(run.store().location()), takeover, key }
     }
 
     pub(super) fn encode(&self) -> Result<Buffer> {
@@ -37,15 +37,19 @@ impl Destination {
         Ok(Buffer::from(&bytes[..]))
     }
 
-    /// Decodes a destination, and checks that this process reaches the same bucket as the leader.
+    /// Decodes a destination, and checks that this process reaches the same run directory as the leader.
     fn open(encoded: &Buffer) -> Result<Store> {
         let Destination { run, takeover, key } = postcard::from_bytes(encoded.bytes())
             .map_err(|error| Error::Body(format!("malformed message: {error}")))?;
         let run = Store::open(run)?;
-        if run.local_dir().is_some() || !takeover.is_recorded_in(&run)? {
-            return Err(Error::Body(format!(
-                "{run} is not the leader's bucket on this host; check the endpoint"
-            )));
+        if !Path::new(&key).components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(Error::Body(format!("malformed message: {key:?} is outside the run directory")));
+        }
+        if !takeover.is_recorded_in(&run)? {
+            return Err(Error::Body(match run.local_dir() {
+                Some(_) => format!("{run} is not the leader's directory on this host"),
+                None => format!("{run} is not the leader's bucket on this host; check the endpoint"),
+            }));
         }
         Ok(run.join(&key))
     }
@@ -60,30 +64,30 @@ struct Snapshot {
 
 impl Snapshot {
     fn new() -> Result<Snapshot> {
-        let path = scratch_path(&scratch_dir(), "checkpoint");
-        let file = create_unlinked(&path).map_err(Error::io(format!("cannot create {}", path.display())))?;
-        Ok(Snapshot { file, layers: Vec::new() })
+        Ok(Snapshot { file: temporary_file()?, layers: Vec::new() })
     }
 
     fn add(mut self, layer: u32, state: &dyn SerializedLayer) -> Result<Snapshot> {
         let mut checksum = manifest::Checksum::new();
         for range in parts(state.size()) {
             let part = state.read(range)?;
-            self.file
-                .write_all(part.bytes())
-                .map_err(Error::io("writing to the temporary directory (TMPDIR)"))?;
+            write_temporary(&mut self.file, part.bytes())?;
             checksum.write(part.bytes());
         }
         self.layers.push((layer, state.size() as u64, checksum.finish()));
         Ok(self)
     }
 
-    /// Uploads the layers and returns their checksums. Stops early once `owner` is dropped.
-    fn upload(&self, destination: &Buffer, owner: &Weak<()>) -> Result<Vec<u64>> {
+    /// Uploads the layers and returns their checksums.
+    fn upload(&self, destination: &Buffer, progress: &TaskProgress) -> Result<Vec<u64>> {
         let (store, mut start) = (Destination::open(destination)?, 0);
         for (layer, size, _) in &self.layers {
+            // Writing would recreate the directory of an abandoned checkpoint.
+            if store.local_dir().is_some_and(|directory| !directory.is_dir()) {
+                return Err(Error::Body(format!("{store} does not exist")));
+            }
             store.upload(&layer_file(*layer), *size, |offset, length| {
-                owner.upgrade().ok_or_else(|| Error::Body("the upload was canceled".into()))?;
+                progress.report()?;
                 let mut bytes = vec![0; length];
                 self.file
                     .read_exact_at(&mut bytes, start + offset)
@@ -96,36 +100,20 @@ impl Snapshot {
     }
 }
 
-/// An upload in the background. Dropping it cancels the upload.
-pub(crate) struct Upload {
-    task: BackgroundTask<Vec<u64>>,
-    _owner: Arc<()>,
-}
-
-impl Upload {
-    /// Copies `layers` of `model`, and starts to upload them to `destination`, which comes from
-    /// [`LayerStore::stage_uploads`](super::LayerStore::stage_uploads).
-    ///
-    /// # Errors
-    /// Returns the errors of the model. Those of the disk and the bucket are part of the [outcome](Upload::poll).
-    pub(crate) fn start(
-        model: &mut dyn TensorModel,
-        layers: &[u32],
-        destination: Arc<Buffer>,
-    ) -> Result<Upload> {
-        let mut snapshot = Snapshot::new();
-        for layer in layers {
-            let Ok(partial) = snapshot else { break };
-            snapshot = partial.add(*layer, &*model.open_state(*layer)?);
-        }
-        let (mut task, owner) = (BackgroundTask::new("upload"), Arc::new(()));
-        let weak_owner = Arc::downgrade(&owner);
-        task.start(move || snapshot?.upload(&destination, &weak_owner));
-        Ok(Upload { task, _owner: owner })
+/// Copies `layers` of `model`, and starts to upload them to `destination`, which comes from
+/// [`LayerStore::stage_uploads`](super::LayerStore::stage_uploads). The task returns their checksums.
+///
+/// # Errors
+/// Returns the errors of the model. Those of the disk and the bucket are the task's.
+pub(crate) fn start_upload(
+    model: &mut dyn TensorModel,
+    layers: &[u32],
+    destination: Arc<Buffer>,
+) -> Result<StorageTask<Vec<u64>>> {
+    let mut snapshot = Snapshot::new();
+    for layer in layers {
+        let Ok(partial) = snapshot else { break };
+        snapshot = partial.add(*layer, &*model.open_state(*layer)?);
     }
-
-    /// Takes the checksums of the layers, if the upload has ended.
-    pub(crate) fn poll(&mut self) -> Option<Result<Vec<u64>>> {
-        self.task.take()
-    }
+    Ok(StorageTask::start("upload", move |progress| snapshot?.upload(&destination, &progress)))
 }

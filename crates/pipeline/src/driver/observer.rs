@@ -1,12 +1,13 @@
 //! Passes the committed steps to the model of a leader that keeps no copy, and therefore applies no updates.
 
-use crate::checkpoint::{self, LayerStore};
+use crate::checkpoint::LayerStore;
 use crate::ledger::Event;
 use crate::profile::ModelProfile;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::Result;
 use std::cmp::Reverse;
 use std::num::NonZeroU64;
+use std::sync::Arc;
 
 /// The caller of [`TensorModel::after_step`] and [`TensorModel::run_postponed_checks`].
 pub(super) struct StepObserver {
@@ -66,8 +67,7 @@ impl StepObserver {
                 let has_checks = !has_ended && model.has_postponed_checks(steps)?;
                 if waiting.is_some() || has_checks {
                     for layer in self.layers.iter().copied() {
-                        let state = checkpoint::into_shared(store.read(steps, layer)?);
-                        model.restore_temporary_weights(layer, state)?;
+                        model.restore_temporary_weights(layer, Arc::new(store.read(steps, layer)?))?;
                     }
                     if has_checks {
                         model.run_postponed_checks(steps)?;
@@ -93,8 +93,8 @@ impl StepObserver {
         model: &mut dyn TensorModel,
         store: &mut dyn LayerStore,
     ) -> Result<()> {
-        let mut load =
-            |layer| model.restore_weights(layer, checkpoint::into_shared(store.read(steps, layer)?));
-        self.layers.iter().try_for_each(|layer| load(*layer))
+        self.layers
+            .iter()
+            .try_for_each(|layer| model.restore_weights(*layer, Arc::new(store.read(steps, *layer)?)))
     }
 }

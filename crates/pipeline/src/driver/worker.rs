@@ -1,13 +1,15 @@
 //! The event loop of a worker process.
 
 use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, StallReporter, send_all};
-use crate::checkpoint::Upload;
+use crate::background::StorageTask;
+use crate::checkpoint::{LayerFile, start_upload};
 use crate::data_plane::{DataPlane, DataPlaneLink, TransferEvent};
 use crate::ledger::Event;
 use crate::model::LayeredModel;
 use crate::protocol::{Envelope, Machine, PipelineMessage, StepTag};
+use crate::serialized_layer::SerializedLayer;
 use crate::tensor_model::{HostModel, TensorModel};
-use crate::worker::{Body, StopReason, Transfer, Worker};
+use crate::worker::{Body, DownloadRequest, StopReason, Transfer, Worker};
 use dunlin_comm::session::{Interruption, Session, Workload};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
@@ -18,6 +20,8 @@ use std::time::Duration;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a worker waits before it reconnects to a failed leader.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// How often a worker checks whether its downloads have ended.
+const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a worker waits for a leader before it logs a message.
 const LOG_AFTER: Duration = Duration::from_secs(20);
 
@@ -65,6 +69,7 @@ pub fn run_tensor_worker(
         generation: None,
         data_plane: None,
         upload: None,
+        downloads: Vec::new(),
         leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
         model,
         hooks,
@@ -94,7 +99,8 @@ struct WorkerDriver<'a> {
     generation: Option<StepTag>,
     data_plane: Option<(Box<dyn DataPlane>, mpsc::Receiver<TransferEvent>)>,
     /// The checkpoint upload in progress, and the view in which it began.
-    upload: Option<(u64, Upload)>,
+    upload: Option<(u64, StorageTask<Vec<u64>>)>,
+    downloads: Vec<(DownloadRequest, StorageTask<LayerFile>)>,
 }
 
 enum LeaderStatus {
@@ -110,6 +116,7 @@ impl Workload<Hosts> for WorkerDriver<'_> {
 
     fn resume(&mut self, hosts: &Hosts) -> Result<()> {
         self.upload = None; // The next leader cannot commit it.
+        self.downloads.clear();
         self.worker.join();
         while self.worker.stop_reason.is_none() && self.should_continue(hosts)? {
             self.poll_once()?;
@@ -191,6 +198,7 @@ impl WorkerDriver<'_> {
     /// Handles one message or, if there is none, runs one forward or backward pass. Messages come first
     /// because they may cancel work or unblock other workers.
     fn poll_once(&mut self) -> Result<()> {
+        self.poll_downloads()?;
         self.poll_upload().and_then(|()| self.flush()).inspect_err(|error| self.fail(error))?;
         if let Some(event) = self.data_plane.as_ref().and_then(|(_, events)| events.try_recv().ok()) {
             return self.handle_transfer(event);
@@ -199,7 +207,8 @@ impl WorkerDriver<'_> {
         if event.is_none() && self.compute(|worker, model| worker.run_next_pass(model))? {
             return Ok(());
         }
-        match event.or_else(|| self.endpoint.next(IDLE_TIMEOUT)) {
+        let timeout = if self.downloads.is_empty() { IDLE_TIMEOUT } else { DOWNLOAD_POLL_INTERVAL };
+        match event.or_else(|| self.endpoint.next(timeout)) {
             None => {}
             Some(EndpointEvent::Message { from, message, .. }) => {
                 let header = message.head::<PipelineMessage>()?;
@@ -227,12 +236,31 @@ impl WorkerDriver<'_> {
         Ok(())
     }
 
+    /// Starts the requested downloads, cancels those of an earlier layout, and loads the layers that have arrived.
+    fn poll_downloads(&mut self) -> Result<()> {
+        for request in self.worker.download_requests.drain(..) {
+            let download = request.stored.clone().start_download();
+            self.downloads.push((request, download));
+        }
+        for (request, mut download) in std::mem::take(&mut self.downloads) {
+            match download.poll() {
+                Some(file) => {
+                    let state = file.and_then(|file| file.read(0..file.size()));
+                    self.compute(|worker, model| worker.finish_download(model, &request, state))?;
+                }
+                None if self.worker.awaits_download(&request) => self.downloads.push((request, download)),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Starts a requested checkpoint upload, which replaces any other, and reports one that has ended.
     fn poll_upload(&mut self) -> Result<()> {
         if let Some(request) = self.worker.upload_request.take() {
             self.upload = None;
             self.upload =
-                Some((request.view, Upload::start(self.model, &request.layers, request.destination)?));
+                Some((request.view, start_upload(self.model, &request.layers, request.destination)?));
             self.worker.report_upload_start(request.view);
         }
         if let Some((view, upload)) = &mut self.upload

@@ -1,11 +1,11 @@
 //! Checkpoints and rollbacks of a leader that keeps no copy of the model.
 //!
 //! The replicas of a stage then back each other up. If the last one fails, all workers return to the latest
-//! checkpoint, which the leader's node serves from storage.
+//! checkpoint, which they download. If that fails, the leader's node serves it.
 //!
-//! A checkpoint is taken between two steps. If the run is in a bucket, each worker uploads its own layers, and training
-//! waits only until they have copied them. The leader commits the checkpoint when all uploads have ended. In a
-//! directory, and after a failed upload, the leader's node fetches and writes the layers while training waits.
+//! A checkpoint is taken between two steps. Each worker uploads its own layers, and training waits only until they have
+//! copied them. The leader commits the checkpoint when all uploads have ended. After a failed upload, or if a worker does
+//! not share the run's directory, the leader's node fetches and writes the layers while training waits.
 
 use super::{FULL_REPLICA, Leader, Phase};
 use crate::ledger::Event;
@@ -29,8 +29,8 @@ pub(super) struct Checkpoints {
     /// The step count of the last checkpoint that could not be written.
     failed_steps: Option<u64>,
     is_in_bucket: bool,
-    /// Whether the last attempt ended because a worker could not upload its layers.
-    has_upload_failed: bool,
+    /// Whether the workers write the next checkpoint. After a failure, they try again only in a bucket.
+    uses_uploads: bool,
     in_progress: Option<Save>,
 }
 
@@ -76,7 +76,7 @@ impl Leader {
             required_interval: None,
             failed_steps: None,
             is_in_bucket,
-            has_upload_failed: false,
+            uses_uploads: true,
             in_progress: None,
         });
     }
@@ -170,7 +170,7 @@ impl Leader {
         }
         let mut sources = self.sources([(FULL_REPLICA, 0..self.spec.layers)])?;
         let mut uploads: BTreeMap<String, Vec<u32>> = BTreeMap::new();
-        if self.checkpoints.as_ref().is_some_and(|latest| latest.is_in_bucket && !latest.has_upload_failed) {
+        if self.checkpoints.as_ref().is_some_and(|latest| latest.uses_uploads) {
             for (layer, worker) in sources.remove(&FULL_REPLICA).unwrap_or_default() {
                 uploads.entry(worker).or_default().push(layer);
             }
@@ -237,15 +237,30 @@ impl Leader {
             Err(error) => error,
         };
         let is_waiting = save.resumed_at.is_none();
+        self.record_storage_failure(id, "save", &error);
         if let Some(latest) = &mut self.checkpoints {
-            (latest.in_progress, latest.has_upload_failed) = (None, true);
+            (latest.in_progress, latest.uses_uploads) = (None, false);
         }
-        let host = self.host_of(id);
-        let text = format!(
-            "failed to save a checkpoint, will retry through the leader: a worker on {host}: {error}"
-        );
-        self.events.push(Event::Remark { text });
         if is_waiting { self.proceed(now) } else { Ok(()) }
+    }
+
+    /// Records that worker `id` has failed at an `action` on a checkpoint. A directory need not be shared, so a failure
+    /// there is no warning, and is logged once.
+    pub(super) fn record_storage_failure(&mut self, id: u64, action: &str, error: &str) {
+        let worker = format!("a worker on {}", self.host_of(id));
+        let text = match &mut self.checkpoints {
+            Some(latest) if latest.is_in_bucket => {
+                format!("failed to {action} a checkpoint, will retry through the leader: {worker}: {error}")
+            }
+            Some(latest) if latest.uses_uploads => {
+                latest.uses_uploads = false;
+                format!(
+                    "training will pause for checkpoints, because {worker} cannot use the run directory: {error}"
+                )
+            }
+            _ => return,
+        };
+        self.events.push(Event::Remark { text });
     }
 
     /// Records the result of the checkpoint that began in `view`, and continues the run if it is waiting for that.
@@ -259,7 +274,7 @@ impl Leader {
         let (is_waiting, resumed_at) = (save.resumed_at.is_none(), save.resumed_at.unwrap_or(now));
         latest.due_at =
             resumed_at + latest.interval_s.max(MIN_INTERVAL_FACTOR * (resumed_at - save.started_at));
-        latest.has_upload_failed = false;
+        latest.uses_uploads = latest.is_in_bucket || (latest.uses_uploads && error.is_none());
         match error {
             None => {
                 (latest.steps, latest.global_values) = (save.steps, save.global_values);

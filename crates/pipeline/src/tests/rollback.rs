@@ -2,10 +2,11 @@
 
 use super::toy::{LAYERS, ToyModel};
 use super::{Checkpoint, LEADER, REPEATING, Simulation, check_random_faults, spec, train_alone};
-use crate::checkpoint::LayerStore;
+use crate::checkpoint::{LayerStore, StoredLayer};
 use crate::ledger::Event;
 use crate::model::TrainingSpec;
 use crate::protocol::PipelineMessage;
+use crate::serialized_layer::SerializedLayer;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_rng::stream;
@@ -21,6 +22,8 @@ use twox_hash::XxHash3_64;
 pub(super) struct MemoryStore {
     pub(super) interval_s: f64,
     pub(super) is_in_bucket: bool,
+    /// Whether the workers can reach it.
+    pub(super) is_shared: bool,
     pub(super) required_interval: Option<NonZeroU64>,
     contents: Rc<RefCell<Contents>>,
 }
@@ -42,7 +45,7 @@ impl MemoryStore {
         let initial = (0..LAYERS).map(|layer| ToyModel::new().state(layer).unwrap()).collect();
         let contents = Contents { committed: [(0, initial)].into(), failing_steps, ..Contents::default() };
         let contents = Rc::new(RefCell::new(contents));
-        MemoryStore { interval_s, is_in_bucket: false, required_interval: None, contents }
+        MemoryStore { interval_s, is_in_bucket: false, is_shared: false, required_interval: None, contents }
     }
 
     /// Stores a worker's layers, and returns their checksums.
@@ -53,14 +56,26 @@ impl MemoryStore {
         checksums
     }
 
+    pub(super) fn download(&mut self, stored: &StoredLayer) -> Result<Buffer> {
+        self.read(stored.directory.to_str().unwrap().parse().unwrap(), stored.layer)
+    }
+
     pub(super) fn take_commit(&self) -> Option<Checkpoint> {
         self.contents.borrow_mut().unseen.take()
     }
 }
 
 impl LayerStore for MemoryStore {
-    fn read(&mut self, steps: u64, layer: u32) -> Result<Vec<u8>> {
-        Ok(self.contents.borrow().committed[&steps][layer as usize].bytes().to_vec())
+    fn read(&mut self, steps: u64, layer: u32) -> Result<Buffer> {
+        Ok(self.contents.borrow().committed[&steps][layer as usize].clone())
+    }
+
+    fn open(&mut self, steps: u64, layer: u32) -> Result<Box<dyn SerializedLayer>> {
+        Ok(Box::new(self.read(steps, layer)?))
+    }
+
+    fn locate(&mut self, steps: u64, layer: u32) -> Result<Option<StoredLayer>> {
+        Ok(Some(StoredLayer { directory: steps.to_string().into(), layer, checksum: None }))
     }
 
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()> {
@@ -119,14 +134,18 @@ fn random_faults_give_the_single_machine_result_bitwise() {
 }
 
 fn bucket(interval_s: f64) -> Option<MemoryStore> {
-    Some(MemoryStore { is_in_bucket: true, ..MemoryStore::new(interval_s, None) })
+    Some(MemoryStore { is_in_bucket: true, is_shared: true, ..MemoryStore::new(interval_s, None) })
 }
 
 #[test]
 fn random_faults_during_uploads_give_the_single_machine_result_bitwise() {
     let rollbacks = check_random_faults(&spec(), |seed| {
         let store = bucket([0.0, 0.0, 1.0][seed as usize % 3])?;
-        Some(MemoryStore { required_interval: NonZeroU64::new(seed % 5), ..store })
+        Some(MemoryStore {
+            required_interval: NonZeroU64::new(seed % 5),
+            is_in_bucket: seed % 4 > 0,
+            ..store
+        })
     });
     assert!(rollbacks > 30, "{rollbacks}");
 }
@@ -141,10 +160,7 @@ fn workers_upload_checkpoints_while_training_continues() {
             let to_leader = simulation.links.iter().filter(|((_, to), _)| to == LEADER);
             let mut headers = to_leader.flat_map(|(_, queue)| queue).map(|(header, _)| header);
             let is_relayed = headers.any(|header| matches!(header, PipelineMessage::LayerState { .. }));
-            assert!(
-                !is_relayed || !simulation.messages("retry through the leader").is_empty(),
-                "seed {seed}"
-            );
+            assert!(!is_relayed || !simulation.messages("failed to save").is_empty(), "seed {seed}");
             false
         });
         assert!(simulation.bits() == expected, "seed {seed}");
@@ -153,9 +169,36 @@ fn workers_upload_checkpoints_while_training_continues() {
             steps += u64::from(matches!(event, Event::Step { .. }));
             overlapping += usize::from(matches!(event, Event::Saved { step, .. } if *step < steps));
         }
-        retried += simulation.messages("retry through the leader").len();
+        retried += simulation.messages("failed to save").len();
     }
     assert!(overlapping > 5 && retried > 5, "{overlapping} {retried}");
+}
+
+#[test]
+fn a_rollback_passes_through_the_leader_only_if_a_download_fails() {
+    let (expected, mut failures) = (train_alone().0, 0);
+    for seed in 0..40 {
+        let mut simulation = Simulation::start(spec(), (seed, Some(2)), Some(2), bucket(1e9));
+        let mut stream = stream(seed, "downloads", &[]);
+        let mut run_to = |simulation: &mut Simulation, steps: u64| {
+            simulation.run_until(&mut stream, |simulation| {
+                let from_leader = simulation.links.iter().filter(|((from, _), _)| from == LEADER);
+                let mut headers = from_leader.flat_map(|(_, queue)| queue).map(|(header, _)| header);
+                let is_relayed = headers.any(|header| matches!(header, PipelineMessage::LayerState { .. }));
+                assert!(!is_relayed || !simulation.messages("failed to download").is_empty(), "seed {seed}");
+                simulation.node.leader.steps() == steps
+            });
+        };
+        (0..2).for_each(|_| simulation.join());
+        run_to(&mut simulation, 5);
+        simulation.kill("w2");
+        simulation.join();
+        run_to(&mut simulation, u64::MAX);
+        assert_eq!(simulation.messages("lost the steps from 1 to 5").len(), 1, "seed {seed}");
+        assert!(simulation.bits() == expected, "seed {seed}");
+        failures += usize::from(!simulation.messages("failed to download").is_empty());
+    }
+    assert!((5..35).contains(&failures), "{failures}");
 }
 
 #[test]
@@ -179,6 +222,7 @@ fn a_required_checkpoint_survives_the_failure_of_a_replica() {
         let store = MemoryStore {
             required_interval: NonZeroU64::new(4),
             is_in_bucket: seed % 2 == 1,
+            is_shared: seed % 4 > 0,
             ..MemoryStore::new(1e9, None)
         };
         let mut simulation = Simulation::start(spec(), (seed, Some(2)), Some(4), Some(store));
@@ -243,6 +287,7 @@ fn the_leader_receives_no_gradient_and_saves_when_it_is_stopped() {
     simulation.node.leader.stop();
     simulation.run_until(&mut stream, |_| false);
     assert_eq!(simulation.checkpoint.0, 5);
+    assert_eq!(simulation.messages("cannot use the run directory").len(), 1);
     assert_eq!(simulation.events.last(), Some(&Event::Ended { step: 5, reason: "interrupted".into() }));
 }
 

@@ -1,8 +1,9 @@
 //! Transfers layers between workers, and between them and the checkpoints of a leader without a copy.
 
 use super::Worker;
-use crate::protocol::{Envelope, PipelineMessage};
-use crate::serialized_layer::parts;
+use crate::checkpoint::StoredLayer;
+use crate::protocol::{Envelope, PipelineMessage, StepTag};
+use crate::serialized_layer::{MAX_LAYER_BYTES, append_part, parts};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
 use std::sync::Arc;
@@ -10,8 +11,6 @@ use std::sync::Arc;
 /// Maximum number of layers that a worker has requested but not received. It bounds the memory for
 /// serialized layers on both sides, and still lets the sender serialize one while another is in transit.
 const MAX_REQUESTS: usize = 2;
-/// Maximum size of a received layer's state.
-const MAX_LAYER_BYTES: u64 = 64 << 30;
 
 /// The layers that a worker must upload for the checkpoint that began in `view`.
 pub(crate) struct UploadRequest {
@@ -19,6 +18,13 @@ pub(crate) struct UploadRequest {
     pub(crate) layers: Vec<u32>,
     /// See [`LayerStore::stage_uploads`](crate::checkpoint::LayerStore::stage_uploads).
     pub(crate) destination: Arc<Buffer>,
+}
+
+/// A layer that a worker must download, instead of receiving it `from` the leader's node.
+pub(crate) struct DownloadRequest {
+    pub(super) tag: StepTag,
+    pub(super) from: String,
+    pub(crate) stored: StoredLayer,
 }
 
 impl Worker {
@@ -37,29 +43,46 @@ impl Worker {
 
     fn request_next_layer(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let Some((layer, from)) = self.unrequested.pop_front() else { return Ok(()) };
-        self.send(
-            model,
-            &from,
-            PipelineMessage::FetchLayer { tag: self.tag(), layer, offset: 0 },
-            Arc::default(),
-        )
+        self.request_part(model, &from, layer, 0)
+    }
+
+    fn request_part(
+        &mut self,
+        model: &mut dyn TensorModel,
+        from: &str,
+        layer: u32,
+        offset: usize,
+    ) -> Result<()> {
+        let can_download = offset == 0 && !self.has_download_failed;
+        let header = PipelineMessage::FetchLayer { tag: self.tag(), layer, offset, can_download };
+        self.send(model, from, header, Arc::default())
     }
 
     /// Answers a request for a part of a layer. A request for a layer that this worker lacks is ignored; the next
     /// layout names another source.
-    pub(super) fn send_part(
+    pub(super) fn answer_fetch(
         &mut self,
         model: &mut dyn TensorModel,
         to: &str,
-        layer: u32,
-        offset: usize,
+        (layer, offset): (u32, usize),
+        can_download: bool,
     ) -> Result<()> {
+        if let Some(store) = self.store.as_mut().filter(|_| can_download)
+            && let Some(stored) = store.locate(self.steps, layer)?
+        {
+            return self.send(
+                model,
+                to,
+                PipelineMessage::DownloadLayer { tag: self.tag(), stored },
+                Arc::default(),
+            );
+        }
         let key = (to.to_string(), layer);
         let state = match (self.outgoing_layers.remove(&key), &mut self.store) {
             (Some(state), _) if offset > 0 => state,
             // Serializing the layer again may give other bytes than those of the earlier parts.
             _ if offset > 0 => return Ok(()),
-            (_, Some(store)) => Box::new(store.read(self.steps, layer)?),
+            (_, Some(store)) => store.open(self.steps, layer)?,
             (_, None) if self.layers.contains(&layer) => model.open_state(layer)?,
             (_, None) => return Ok(()),
         };
@@ -90,19 +113,42 @@ impl Worker {
                 state.len()
             )));
         }
-        state.reserve(size);
-        state.resize(end);
-        state.bytes_mut()[offset..].copy_from_slice(part.bytes());
+        append_part(&mut state, size, part.bytes());
         if end == size {
             return self.receive_layer(model, layer, Arc::new(state));
         }
         self.incoming_layers.insert(layer, state);
-        self.send(
-            model,
-            from,
-            PipelineMessage::FetchLayer { tag: self.tag(), layer, offset: end },
-            Arc::default(),
-        )
+        self.request_part(model, from, layer, end)
+    }
+
+    /// Returns whether the current layout still needs the result of `request`.
+    pub(crate) fn awaits_download(&self, request: &DownloadRequest) -> bool {
+        request.tag == self.tag() && self.fetching.contains(&request.stored.layer)
+    }
+
+    /// Loads a downloaded layer, or requests it from the leader's node if the download has failed.
+    ///
+    /// # Errors
+    /// Returns the errors of the model.
+    pub(crate) fn finish_download(
+        &mut self,
+        model: &mut dyn TensorModel,
+        request: &DownloadRequest,
+        state: Result<Buffer>,
+    ) -> Result<()> {
+        match state {
+            _ if !self.awaits_download(request) => Ok(()),
+            Ok(state) => self.receive_layer(model, request.stored.layer, Arc::new(state)),
+            Err(error) => {
+                if !std::mem::replace(&mut self.has_download_failed, true) {
+                    self.send_to_leader(
+                        PipelineMessage::DownloadFailed { error: error.to_string() },
+                        Arc::default(),
+                    );
+                }
+                self.request_part(model, &request.from, request.stored.layer, 0)
+            }
+        }
     }
 
     /// Loads a requested layer, or adds it to the next checkpoint.
@@ -153,6 +199,7 @@ impl Worker {
 
     /// Reports the result of the [`UploadRequest`] of `view`.
     pub(crate) fn report_upload(&mut self, view: u64, checksums: std::result::Result<Vec<u64>, String>) {
+        self.has_download_failed &= checksums.is_err();
         self.send_to_leader(PipelineMessage::UploadDone { view, checksums }, Arc::default());
     }
 
