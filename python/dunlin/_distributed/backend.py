@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from .._parallel import outer_momentum
 from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
-from .._parallel.replica import is_sharded
+from .._parallel.replica import is_sharded, optimized_parameters
 from .._parallel.session import Session
 from .checkpoint import CHECKPOINT_MODULE, CheckpointGather
 from .compression import Compression
@@ -42,6 +42,9 @@ class Backend:
         #: Whether the script has called ``init_process_group``.
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
+        self._compressions = WeakSet[Compression]()
+        #: Under local SGD: the models that still broadcast their buffers in every forward pass.
+        self._new_models = WeakSet[DistributedDataParallel]()
         self._model_count = 0
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
@@ -135,15 +138,14 @@ class Backend:
         self._model_count += 1
         job.training.models.setdefault(model, self._model_count)
         if interval := self._settings.options.interval:
-            sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
                 self._local_sgd = LocalSgd(job, interval)
-            self._local_sgd.add_model(model, shares_buffers=getattr(ddp, sync_option))
-            # Broadcasting the buffers would make the ranks wait for each other in every step.
-            setattr(ddp, sync_option, False)
+            self._local_sgd.add_model(model, shares_buffers=getattr(ddp, _buffer_option(ddp)))
+            self._new_models.add(ddp)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
         elif self._settings.compression != "f32":
             compression = Compression(job, ddp.process_group)
+            self._compressions.add(compression)
             ddp.register_comm_hook(compression.reduce_bucket, _run_hook)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
@@ -190,6 +192,11 @@ class Backend:
             return closure
         job.check()
         job.is_stepping = True
+        for compression in self._compressions:
+            compression.before_step(optimized_parameters(optimizer))
+        while self._new_models:  # Further broadcasts would make the ranks wait for each other in every step.
+            ddp = self._new_models.pop()
+            setattr(ddp, _buffer_option(ddp), False)
         return closure if self._local_sgd is None else self._local_sgd.before_step(optimizer, closure)
 
     def _after_step(self, optimizer: Optimizer) -> None:
@@ -198,12 +205,19 @@ class Backend:
         if job.has_left or not job.is_stepping or optimizer not in job.training.optimizers:
             return
         job.training.count_step()
+        for compression in self._compressions:
+            compression.after_step(optimized_parameters(optimizer))
         if self._local_sgd is None:
             job.training.count_contributions(job.group.participants)
         else:
             self._local_sgd.after_step(optimizer)
         job.is_stepping = False
         job.check()
+
+
+def _buffer_option(ddp: Any) -> str:
+    """Return the attribute that makes a forward pass broadcast the buffers."""
+    return "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
 
 
 def _run_hook(reduce: Callable[[Any], torch.Tensor], bucket: Any) -> Any:

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from .._parallel import averaging, outer_momentum
-from .._parallel.group import Header
+from .._parallel import averaging, buffer_sync, outer_momentum
+from .._parallel.group import Header, Mismatch
 from .._parallel.hooks import Closure
 from .._parallel.replica import Replica, Slot, checksum, digest, optimized_parameters
 from .._parallel.sampler import Sampler
@@ -232,10 +232,19 @@ class LocalSgd:
         return not (set(optimized_parameters(optimizer)) - tracked).isdisjoint(model.parameters())
 
     def _wait_for_ranks(self, operation: str) -> None:
-        """Wait until all ranks are in `operation`, because the strategy's own collectives exchange no headers."""
-        headers = self._job.run(operation, list, layout=digest(list(self._strategy.parameters())))
-        if len({header["layout"] for header in headers}) > 1:
-            self._job.fail("the ranks train different parameters; unfreeze the same layers in all of them")
+        """Wait until all ranks are in `operation`, because the strategy's own collectives exchange no headers.
+
+        It also copies the buffers of rank 0, as DDP would in the next forward pass.
+        """
+        buffers = self._weights.broadcast_buffers()
+
+        def broadcast(headers: list[Header]) -> Callable[[], None]:
+            if len({header["layout"] for header in headers}) > 1:
+                raise Mismatch("the ranks train different parameters; unfreeze the same layers in all of them")
+            return buffer_sync.broadcast(self._job.group, buffers, headers)
+
+        layout = digest(list(self._strategy.parameters()))
+        self._job.run(operation, broadcast, layout=layout, **buffer_sync.describe(buffers))()
 
     def _warn_about_differences(self) -> None:
         group, parameters = self._job.group, self._replica.parameters()

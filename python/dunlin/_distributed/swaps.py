@@ -33,6 +33,12 @@ class TrainedWeights:
         #: The parameters that had other than their trained values during that average, and have not been restored.
         self._swapped: list[Slot] = []
 
+    def broadcast_buffers(self) -> dict[str, Tensor]:
+        """Return the buffers that get the values of rank 0, by name."""
+        shared = {buffer for model in self.broadcasting_models for buffer in model.buffers()}
+        buffers, statistics = self._replica.buffers(), self._replica.running_statistics()
+        return {name: buffer for name, buffer in buffers.items() if buffer in shared and name not in statistics}
+
     def find_constraints(self) -> None:
         """Record which parameters have changed since the latest step. Call this after the next has begun."""
         self._constrained = set(self._strategy.changed_before_step())
@@ -56,8 +62,8 @@ class TrainedWeights:
                     buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
         statistics, targets = self._replica.running_statistics(), self._replica.buffers()
-        shared = {buffer for model in self.broadcasting_models for buffer in model.buffers()}
-        buffers = {name: buffer for name, buffer in buffers.items() if name in statistics or targets[name] in shared}
+        averaged = statistics.keys() | self.broadcast_buffers().keys()
+        buffers = {name: buffer for name, buffer in buffers.items() if name in averaged}
         buffer_means = self._strategy.average(buffers)
         means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
         self._means = {id(entry[0]): entry for entry in means}

@@ -13,8 +13,10 @@ The modules, in import order:
 - `group`: collectives that survive the failure of a worker
 - `sampler`: which worker gets which samples, and the weight of each batch
 - `gradient_buffer`: the memory in which a gradient is averaged
+- `error_feedback`: the quantization error of a gradient
 - `replica`: the joined models, their parameters and their optimizers
 - `state`: copies a replica's state to another process
+- `buffer_sync`: copies the buffers that differ
 - `hooks`: observes backward passes and optimizer steps
 - `gradients`: averages gradients
 - `overlap`: averages gradients during the backward pass

@@ -20,7 +20,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._torch_state import dumps, loads
-from . import consistency, gradients, state
+from . import buffer_sync, consistency, gradients, state
+from .error_feedback import can_quantize
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap, can_send_early
@@ -73,7 +74,8 @@ class AllReduce(Strategy):
         super().catch_up(snapshot)
         self._checksums, self._is_between_steps, self._is_admission_due = {}, False, False
         for slot in self.replica.slots:
-            slot.local_version, slot.is_averaged, slot.uneven_parts, slot.residual = None, False, [], None
+            slot.local_version, slot.is_averaged, slot.uneven_parts = None, False, []
+            slot.feedback.reset()
         self._run_round(_ADMIT)
 
     def models_changed(self) -> None:
@@ -108,6 +110,7 @@ class AllReduce(Strategy):
         self._finish_overlap()  # The previous pass may have raised.
         self._order, self._accumulated = [], []
         for slot in self.replica.slots:
+            slot.feedback.undo_if_discarded(slot.parameter.grad)
             if slot.local_version is not None and getattr(slot.parameter.grad, "_version", None) == slot.local_version:
                 self._accumulated.append(slot)
             else:
@@ -178,6 +181,7 @@ class AllReduce(Strategy):
         self._is_between_steps = True
         for slot in self.replica.slots_of(optimizer):
             slot.is_averaged, slot.autograd_result = False, None
+            slot.feedback.record_step()
         if self.steps >= self._next_check:
             self._compute_checksums()
 
@@ -239,6 +243,7 @@ class AllReduce(Strategy):
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""
         assigned, accumulated, unverified_checksums = [], [], {}
         for slot in self.replica.slots_of(optimizer):
+            slot.feedback.undo_if_discarded(slot.parameter.grad)
             if slot.parameter.grad is None:
                 continue
             if slot.local_version is None:
@@ -307,12 +312,13 @@ class AllReduce(Strategy):
         return headers
 
     def _average_once(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:
+        quantizes = can_quantize(self.group, self.options.transfer, (slot.feedback for slot in pending))
         # Prepare the header while the last bucket is still in transit.
         fields |= {
             "batches": self.sampler.describe_batches(),
             "datasets": self.datasets.pending(epoch.stream for epoch in self.sampler.current),
             "is_weighted": self.sampler.is_uneven,
-            **gradients.describe(self.replica.slots, pending, quantizes=self.options.transfer != "f32"),
+            **gradients.describe(self.replica.slots, pending, quantizes=quantizes),
             **self._describe_replica(),
         }
         averaged = self._finish_overlap() if ends_backward else None
@@ -337,7 +343,7 @@ class AllReduce(Strategy):
 
     def _warn_about_local_buffers(self, headers: list[Header]) -> None:
         """Warn about buffers that differed, since the forward pass may have read them before they were copied."""
-        if names := _differing_buffers(headers):
+        if names := buffer_sync.differing(headers):
             statistics = self.replica.running_statistics()
             for name in names:
                 if name not in statistics or not statistics[name].training:  # Training updates them without reading.
@@ -384,8 +390,7 @@ class AllReduce(Strategy):
             self._next_check = self.steps + self.options.check_every
 
     def _describe_replica(self) -> Header:
-        buffers = {name: [list(buffer.shape), checksum(buffer)] for name, buffer in self.replica.buffers().items()}
-        return {"layout": digest(self.replica.layout()), "buffers": buffers}
+        return {"layout": digest(self.replica.layout()), **buffer_sync.describe(self.replica.buffers())}
 
     def _finish_overlap(self) -> set[Slot]:
         overlap, self._overlap = self._overlap, None
@@ -417,9 +422,9 @@ class AllReduce(Strategy):
             )
             is_valid = all(header.get("averaged_in") == self.group.generation for header in all_headers)
             reduction = gradients.Reduction(self.group, self.replica.slots, active, averaged if is_valid else set())
-            return active, [reduction.apply, *self._broadcast_buffers(active)]
+            return active, [reduction.apply, self._broadcast_buffers(active)]
         if operation in (_MEAN, _LEAVE) and len(active) == len(all_headers) and self.options.check_every:
-            return active, self._broadcast_buffers(active)
+            return active, [self._broadcast_buffers(active)]
         if operation in (_JOIN, _MEAN, _LEAVE):
             return active, self._broadcast_state(active[0])
         return active, []
@@ -435,13 +440,8 @@ class AllReduce(Strategy):
             consistency.evict(self.group, {header["rank"]: "they have finished training" for header in active})
         return active
 
-    def _broadcast_buffers(self, active: list[Header]) -> list[Update]:
-        """Broadcast the first active worker's values of the buffers that differ between workers."""
-        if not (names := _differing_buffers(active)):
-            return []
-        buffers = self.replica.buffers()
-        data = self.group.broadcast(active[0]["rank"], lambda: dumps({name: buffers[name].detach() for name in names}))
-        return [] if data is None else [lambda: state.load_tensors(buffers, loads(data))]
+    def _broadcast_buffers(self, active: list[Header]) -> Update:
+        return buffer_sync.broadcast(self.group, self.replica.buffers(), active)
 
     def _broadcast_state(self, source: Header) -> list[Update]:
         replica = self.replica
@@ -497,13 +497,3 @@ def _norm(gradient: Tensor) -> Tensor:
     values = (gradient._values() if gradient.is_sparse else gradient).detach()
     norm: Tensor = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
     return norm
-
-
-def _differing_buffers(headers: list[Header]) -> list[str]:
-    """Return the names of the buffers whose values differ. Caches that differ in shape stay local."""
-    names = []
-    for name, (shape, value) in headers[0]["buffers"].items():
-        shapes, values = zip(*(header["buffers"].get(name, (None, None)) for header in headers), strict=True)
-        if all(other == shape for other in shapes) and any(other != value for other in values):
-            names.append(name)
-    return names

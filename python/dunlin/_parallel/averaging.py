@@ -172,6 +172,7 @@ class Averaging(Strategy):
         buffers = self.replica.buffers()
         averaged_buffers = self.average(buffers, changed_share)
         self._write_parameters()
+        self._warn_about_buffers(buffers, averaged_buffers)
         state.load_tensors(buffers, averaged_buffers)
 
     def trained_values(self) -> dict[Slot, Tensor]:
@@ -207,6 +208,18 @@ class Averaging(Strategy):
         self.datasets.compare(headers)
         self._warn_about_swaps(headers)
         return averaged_buffers
+
+    def _warn_about_buffers(self, own: dict[str, Tensor], leaders: dict[str, Tensor]) -> None:
+        """Warn if this worker has trained with other buffers than the leader. Caches may differ in shape."""
+        names = own.keys() & leaders.keys() - self.replica.running_statistics().keys() if self._has_stepped else ()
+        for name in sorted(names):
+            if own[name].shape == leaders[name].shape and not has_values(own[name], leaders[name]):
+                self.group.warn_once(
+                    "buffer",
+                    f"buffer {name} differed from the leader's, because strategy {self.options.strategy!r} copies "
+                    "buffers only in mean() and leave(). If the model reads it, call flock.mean() after changing it, "
+                    "or regularly if training changes it",
+                )
 
     def _warn_about_swaps(self, headers: list[Header]) -> None:
         shares = {header["rank"]: header["changed_share"] for header in headers if header["changed_share"] is not None}

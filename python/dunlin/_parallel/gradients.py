@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from .._torch_state import dumps, loads
+from .error_feedback import mark_as_averaged
 from .group import Group, Header, Segment
 from .replica import Slot
 
@@ -67,7 +68,8 @@ class Reduction:
         # Quantization would hide an overflow from GradScaler, whose lower scale would then inflate the residuals.
         self._bound = sum(header["magnitude"] for header in headers)
         quantizes = np.isfinite(self._bound) and all(header["quantizes"] for header in headers)
-        self._residuals: dict[Slot, NDArray[Any] | None] = {} if np.isfinite(self._bound) else dict.fromkeys(slots)
+        self._overflowed = [] if np.isfinite(self._bound) else slots
+        self._residuals: dict[Slot, NDArray[Any]] = {}
         for wire_type, remaining in groupby((slot for slot in self._dense if slot not in averaged), _wire_type):
             if wire_type is np.float32 and quantizes:
                 for bucket in partition(list(remaining)):
@@ -82,7 +84,9 @@ class Reduction:
         for slot in self._dense:
             slot.buffer.store(slot.parameter)
         for slot, residual in self._residuals.items():
-            slot.residual = residual
+            slot.feedback.residual = residual
+        for slot in self._overflowed:
+            slot.feedback.reset()
         for slot, total in self._sparse_sums.items():
             slot.parameter.grad = total.div_(self._divisor).to(slot.parameter.device, slot.parameter.dtype)
         for slot in [*self._dense, *self._sparse_sums]:
@@ -100,10 +104,11 @@ class Reduction:
     def _average_quantized(self, slots: list[Slot]) -> None:
         parts = [output if source is None else source for source, output in self._load(slots)]
         values, sizes = np.concatenate(parts), list(map(len, parts))
-        residuals = self._group.sum_quantized(values, sizes, [slot.residual for slot in slots], self._bound)
+        residuals = self._group.sum_quantized(values, sizes, [slot.feedback.residual for slot in slots], self._bound)
         self._residuals.update(zip(slots, residuals, strict=True))
         for slot, total in zip(slots, np.split(values, np.cumsum(sizes[:-1], dtype=int)), strict=True):
             self._divide(total, slot)
+            mark_as_averaged(slot.buffer.values)
 
     def _divide(self, total: NDArray[Any], slot: Slot) -> None:
         with np.errstate(all="ignore"):

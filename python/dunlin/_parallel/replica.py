@@ -6,13 +6,13 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .error_feedback import ErrorFeedback
 from .gradient_buffer import GradientBuffer
 
 
@@ -37,8 +37,7 @@ class Slot:
     autograd_checksum: int | None = None
     #: The parts of the unaveraged gradient that come from uneven batches, each with the weights of all ranks.
     uneven_parts: list[tuple[dict[int, float], Tensor]] = field(default_factory=list)
-    #: The quantization error that is added to the next gradient.
-    residual: Any = None
+    feedback: ErrorFeedback = field(default_factory=ErrorFeedback)
     #: Where the gradient is averaged.
     buffer: GradientBuffer = field(default_factory=GradientBuffer)
 

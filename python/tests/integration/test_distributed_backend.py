@@ -557,8 +557,8 @@ def compressed_gradients(inputs, compression=None):
     for head, factor in inputs:
         forward(head, factor).backward()
         gradients.append(model.heads[head].grad.clone())
-        optimizer.zero_grad()
         optimizer.step()
+        optimizer.zero_grad()
     if flock is not None:
         flock.leave()
     return torch.stack(gradients)
@@ -576,6 +576,57 @@ def test_compression_supports_loss_scaling_and_unused_parameters(uses_join):
     assert overflow.isinf().all()
     assert (small == 1).all()
     assert 0.8 < gradients("top", [(0, 1), (1, 1)] * 400).mean() < 1.01
+
+
+def train_with_cleared_gradients(uses_join):
+    """Return the mean weight and the number of warnings for several scripts that should all reach -1."""
+    results = {}
+    for script in ("plain", "accumulating", "rare spike", "manual update", "GAN", "gradient surgery"):
+        model, steps = nn.Sequential(nn.Linear(99, 1)), 400
+        weights = [nn.init.zeros_(weight) for weight in model.parameters()]
+        optimizer = torch.optim.SGD(weights, lr=1 / steps)
+        forward = model if uses_join else DistributedDataParallel(model)
+        flock = dunlin.join(model, optimizer, transfer="top") if uses_join else None
+
+        def backward(factor, forward=forward):
+            (factor * forward(torch.ones(99))).backward()
+
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for step in range(steps):
+                if step and (script == "GAN" or (script == "rare spike" and step % 100 == 0)):
+                    backward(-3 if script == "GAN" else -1000)
+                for gradient in [weight.grad for weight in weights if weight.grad is not None]:
+                    gradient.data.zero_()
+                backward(0.5 if script in ("accumulating", "gradient surgery") else 1)
+                if script == "accumulating":
+                    backward(0.5)
+                elif script == "gradient surgery":
+                    copies = [weight.grad for weight in weights]
+                    optimizer.zero_grad()
+                    backward(0.5)
+                    torch._foreach_add_([weight.grad for weight in weights], copies)
+                if script == "manual update":
+                    torch._foreach_add_(
+                        [each.data for each in weights], [each.grad for each in weights], alpha=-1 / steps
+                    )
+                else:
+                    optimizer.step()
+        results[script] = torch.cat([weight.detach().flatten() for weight in weights]).mean().item(), len(caught)
+        if flock is not None:
+            flock.leave()
+    return results
+
+
+@pytest.mark.parametrize("uses_join", [False, True])
+def test_top_compression_applies_exactly_the_gradients_that_the_script_uses(uses_join):
+    in_backend = () if uses_join else (in_group, Settings(compression="top"))
+    results = launch(*in_backend, train_with_cleared_gradients, uses_join)[0]
+    assert results["plain"] == results["rare spike"]
+    for script in "plain", "accumulating", "manual update":
+        assert results[script] == (pytest.approx(-0.9, abs=0.1), 0), script  # The rest is still unsent.
+    assert results["GAN"] == (pytest.approx(-1, abs=0.02), 1)
+    assert results["gradient surgery"][0] == pytest.approx(-1, abs=0.02)
 
 
 def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
@@ -848,6 +899,41 @@ def join_with_buffers():
 
 def test_join_averages_only_running_statistics():
     assert launch(join_with_buffers) == [(1, 1.5)] * 2
+
+
+def join_and_train_with_a_local_buffer():
+    model = mlp()
+    model.register_buffer("codebook", torch.zeros(1))
+    flock = dunlin.join(model, optimizer := sgd(model), strategy="local:4")
+    model.codebook += launcher_rank()
+    cross_entropy(model(batch(0)[0]), batch(0)[1]).backward()
+    optimizer.step()
+    with pytest.warns(RuntimeWarning, match="codebook differed") if launcher_rank() else nullcontext():
+        flock.leave()
+    return model.codebook.item()
+
+
+def test_join_warns_if_it_has_trained_with_different_buffers():
+    assert launch(join_and_train_with_a_local_buffer) == [0, 0]
+
+
+def buffers_in_each_step(broadcasts):
+    network, seen = mlp(), []
+    network.register_buffer("offset", torch.zeros(()))
+    model, optimizer = DistributedDataParallel(network, broadcast_buffers=broadcasts), sgd(network)
+    for step in range(6):
+        if dist.get_rank() == 0 and step in (0, 2):
+            network.offset += 1
+        cross_entropy(model(batch(step)[0]), batch(step)[1]).backward()
+        seen.append(network.offset.item())
+        optimizer.step()
+    return seen
+
+
+@pytest.mark.filterwarnings("ignore:.*broadcast_buffers")
+@pytest.mark.parametrize(("broadcasts", "expected"), [(True, [1, 1, 1, 1, 2, 2]), (False, [0] * 6)])
+def test_local_sgd_copies_the_buffers_of_rank_0_at_the_start_and_at_each_average(broadcasts, expected):
+    assert launch(in_group, Settings("local:4"), buffers_in_each_step, broadcasts) == [[1, 1, 2, 2, 2, 2], expected]
 
 
 def train_parts_in_turn():

@@ -1,0 +1,76 @@
+"""Carries the quantization error of a gradient over to the next one, unless the script discards that gradient.
+
+A GAN's generator pass also gives the discriminator a gradient, which ``zero_grad()`` removes. Its unsent part must
+not train the model later. But a script may also copy a gradient before it clears it, and then needs all of it. These
+cases look alike, so ``top``, which leaves most of a gradient unsent, is turned off if either is frequent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import copysign
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from .group import Group
+
+#: Discarded gradients are frequent if there were this many, and at least this many per optimizer step.
+_MIN_DISCARDS, _MIN_DISCARD_RATE = 4, 0.02
+
+
+class ErrorFeedback:
+    """The quantization error of one parameter's gradients."""
+
+    def __init__(self) -> None:
+        #: The error to add to the next gradient.
+        self.residual: NDArray[np.float32] | None = None
+        self._at_last_step: NDArray[np.float32] | None = None
+        self._steps = self._discards = 0
+        #: Whether the script has frequently discarded a gradient.
+        self.is_unreliable = False
+
+    def undo_if_discarded(self, gradient: Tensor | None) -> None:
+        """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
+        # A script that updates the parameter without an optimizer also clears its gradients, but after using them.
+        if self._steps and self.residual is not self._at_last_step and _is_cleared(gradient):
+            self.residual = self._at_last_step
+            self._discards += 1
+            self.is_unreliable |= self._discards >= max(_MIN_DISCARDS, _MIN_DISCARD_RATE * self._steps)
+
+    def record_step(self) -> None:
+        """Note that an optimizer has used the gradient."""
+        self._at_last_step = self.residual
+        self._steps += 1
+
+    def reset(self) -> None:
+        """Forget all errors."""
+        self.residual = self._at_last_step = None
+
+
+def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback]) -> bool:
+    """Return whether the gradients with this `feedback` may be sent in the format `transfer`. Warn if they may not."""
+    if transfer != "top" or not any(each.is_unreliable for each in feedback):
+        return transfer != "f32"
+    group.warn_once(
+        "discarded gradients",
+        "the script clears averaged gradients before an optimizer step uses them, as a GAN does. The compression 'top' "
+        "cannot correct its errors then, so these passes are sent uncompressed. Use 'int8', or freeze the parameters "
+        "whose gradients a pass does not need",
+    )
+    return False
+
+
+def mark_as_averaged(values: NDArray[np.float32]) -> None:
+    """Replace a leading 0 with -0, so that a gradient of which nothing was sent differs from a cleared one."""
+    if len(values) and values[0] == 0:
+        values[0] = -0.0
+
+
+def _is_cleared(gradient: Tensor | None) -> bool:
+    if gradient is None or gradient.layout != torch.strided or not gradient.numel():
+        return True
+    first = gradient.detach()[(0,) * gradient.dim()].item().real
+    return first == 0 and copysign(1, first) > 0 and not gradient.any()
