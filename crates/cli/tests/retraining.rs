@@ -234,6 +234,24 @@ fn ratings_can_be_added_to_any_one_file_or_as_a_new_file() {
 }
 
 #[test]
+fn newer_files_can_be_added_anywhere_in_the_name_order() {
+    let dir = with_ratings();
+    let (old, new, added) = (dir.text("old.tsv"), dir.text("new.tsv"), ["u0\ti0\t1\n", "u45\ti2\t1\n"]);
+    let write_old = |name: &str, text: &str| {
+        dir.write(name, text);
+        let file = std::fs::File::options().write(true).open(dir.path(name)).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1 << 30)).unwrap();
+    };
+    write_old("part-east-1.tsv", &old);
+    write_old("part-west-1.tsv", &new);
+    dunlin(&dir, "train mf --train part-*.tsv --epochs 1 --out run").assert_exit(0);
+    dir.write("part-east-2.tsv", added[0]).write("part-west-2.tsv", added[1]);
+    assert_excludes(&dir, "run", &format!("{old}{new}{}", added.concat()));
+    write_old("part-east-1.tsv", old.split_once('\n').unwrap().1);
+    dunlin(&dir, "recommend run u0").assert_rejected(&["has changed"]);
+}
+
+#[test]
 fn the_result_is_the_same_on_processes_and_after_resuming() {
     let dir = with_ratings();
     dunlin(&dir, "train softmax --train sample:digits --epochs 2 --out digits --quiet").assert_exit(0);

@@ -57,6 +57,14 @@ pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Returns a source that lists the files of `source` from the oldest to the newest, or `None` unless all are local files.
+pub fn oldest_first(source: &str) -> Option<String> {
+    let mut files = multi_file::expand(source).ok()??;
+    let modified = |name: &String| std::fs::metadata(name).and_then(|file| file.modified()).ok();
+    files.sort_by_cached_key(modified);
+    modified(files.first()?).map(|_| files.join("\n"))
+}
+
 /// Checks that writing `path`, the value of `flag`, replaces neither a file of one of the `sources` nor an essential file
 /// of a run directory. It asks for the sources only if `path` exists.
 ///

@@ -4,7 +4,7 @@
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
     Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, hold_out,
-    locate_source,
+    locate_source, oldest_first,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::RatingsOrigin;
@@ -134,25 +134,28 @@ fn read_history(
         if !sources.insert(source) {
             continue;
         }
-        let read = |template: &Data| {
-            read(source, options, schema, template).map_err(|error| {
-                Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
-            })
-        };
-        let ratings = read(template)?;
+        let ratings = read(source, options, schema, template).map_err(|error| {
+            Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
+        })?;
         let actual = checksum(&ratings, &hasher)?;
         let readers = generations.iter().filter(|generation| generation.source == *source);
-        let changed: Vec<_> =
+        let mut changed: Vec<_> =
             readers.filter_map(|generation| generation.pairs).filter(|pairs| *pairs != actual).collect();
-        if !changed.is_empty() {
-            if appended == Appended::Reject {
-                return Err(changed_error(source, "evaluation needs exactly the original user-item pairs"));
-            }
+        if !changed.is_empty() && appended == Appended::Reject {
+            return Err(changed_error(source, "evaluation needs exactly the original user-item pairs"));
+        }
+        // New files, such as another day in every partition, are adjacent only in the order of their age.
+        let by_age = std::iter::once_with(|| oldest_first(source)).flatten();
+        let mut orders = std::iter::once(source.clone()).chain(by_age);
+        while !changed.is_empty() {
             // With a template that has no blocks, the ratings stay in file order.
-            let in_file_order = read(&saved.training_metadata())?;
-            for original in changed {
-                if !is_one_insertion(&in_file_order, &hasher, original, actual)? {
-                    return Err(changed_error(source, ALLOWED_CHANGES));
+            let in_order = orders
+                .next()
+                .and_then(|files| read(&files, options, schema, &saved.training_metadata()).ok());
+            let in_order = in_order.ok_or_else(|| changed_error(source, ALLOWED_CHANGES))?;
+            for original in std::mem::take(&mut changed) {
+                if !is_one_insertion(&in_order, &hasher, original, actual)? {
+                    changed.push(original);
                 }
             }
         }
@@ -230,7 +233,7 @@ fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> 
 }
 
 /// The changes that [`is_one_insertion`] accepts, for messages.
-const ALLOWED_CHANGES: &str = "its user-item pairs must remain, and new ones must be in one place, such as the end of one file or one new file";
+const ALLOWED_CHANGES: &str = "its user-item pairs must remain, and new ones must be in one place, such as the end of one file, or in newer local files";
 
 fn changed_error(source: &str, rule: &str) -> Error {
     Error::Usage(format!(
