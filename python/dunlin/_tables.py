@@ -32,6 +32,10 @@ _SCALAR_TYPES = (*_NUMBER_TYPES, "str", "large_str", "bool", "date", "time", "du
 _ENCODED_TYPES = ("str", "large_str", "bool", "date", "categor", "enum")
 #: The types of timestamps without a time zone in NumPy, Arrow and Polars.
 _NAIVE_TIMESTAMP = re.compile(r"(datetime64|timestamp)\[\w+]|datetime\(.*time_zone=none\)")
+#: The parts that make a binary value a key instead of a string, and the parts that are escaped in a key.
+_UNPRINTABLE = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udcff]|\\(?=x)")
+_ESCAPED = re.compile(rf"{_UNPRINTABLE.pattern}|[\t\n\r]|\A | \Z")
+_MAX_INTEGER_BYTES = 8
 
 
 def is_missing(value: Any) -> bool:
@@ -46,12 +50,23 @@ def to_text(value: Any) -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, bytes):
-        return value.decode(errors="backslashreplace")
+        return _binary_to_text(value)
     if isinstance(value, float | np.floating) and float(value).is_integer():
         return str(int(value))
     if isinstance(value, datetime.datetime):
         return str(value).removesuffix(" 00:00:00")
     return str(value)
+
+
+def _binary_to_text(value: bytes) -> str:
+    """Returns the text that `crates/data/src/binary_text.rs` gives for a binary value in a Parquet file."""
+
+    def escape(match: re.Match[str]) -> str:
+        return "".join(f"\\x{byte:02x}" for byte in match[0].encode(errors="surrogateescape"))
+
+    text = value.decode(errors="surrogateescape")
+    is_key = len(value) <= _MAX_INTEGER_BYTES or _UNPRINTABLE.search(text)
+    return _ESCAPED.sub(escape, text) if is_key else text
 
 
 @dataclass

@@ -190,6 +190,39 @@ def test_text_labels_that_change_as_integers_give_a_warning(tmp_path):
         assert set(dunlin.train("softmax", source, label="y", categorical=["y"]).classes) == set(frame.y)
 
 
+@pytest.mark.parametrize("size", [2, 8, 20])
+def test_binary_ids_stay_distinct_and_are_copied_as_bytes(size, tmp_path):
+    users = [(number * 0x1F).to_bytes(size, "little") for number in range(2100)] + [b"\\x41", b"A", b" A"]
+    users += [b"\xc2\x85", " Z\u00fcrich".encode(), b"\0 ", b"\0\t"]
+    rows, data, out = np.arange(len(users)), tmp_path / "data", tmp_path / "out.parquet"
+    frame = pd.DataFrame({"user": users, "item": rows % 7, "rating": rows % 5})
+    frame.to_parquet(data)
+    run_cli("train", "mf", "--train", data, "--epochs=2", "--out", tmp_path / "run")
+    model = dunlin.load(tmp_path / "run")
+    assert len(json.loads((tmp_path / "run/names.json").read_text())["rows"]) == len(set(users))
+    np.testing.assert_array_equal(model.predict(frame), model.predict(data))
+    run_cli("predict", tmp_path / "run", data, "--id-columns=user", "--output", out)
+    assert pq.read_table(out)["user"].to_pylist() == users
+
+
+def test_ids_that_change_in_a_csv_file_give_a_warning(tmp_path):
+    users, data, out = ["@bob", "-Xy3", "-1", "a,b"] * 5, tmp_path / "data", tmp_path / "out.csv"
+    pd.DataFrame({"user": users, "item": np.arange(20), "rating": np.arange(20) % 5}).to_parquet(data)
+    run_cli("train", "mf", "--train", data, "--epochs=2", "--out", tmp_path / "run")
+    for command, *arguments in ("predict", data, "--id-columns=user"), ("recommend", "--all", "--n=5"):
+        command = ["dunlin", command, tmp_path / "run", *arguments, "--output", out]
+        assert "were changed in 10 cells" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
+        assert (~pd.read_csv(out).user.isin(users)).sum() == 10
+
+
+def test_a_topic_model_finds_the_text_in_a_parquet_file(tmp_path):
+    frame = pd.DataFrame({"text": [f"the quick brown fox{row % 9} jumps over dog{row % 7}" for row in range(50)]})
+    frame.to_csv(tmp_path / "data.csv", index=False)
+    frame.to_parquet(tmp_path / "data.parquet")
+    expected, found = (dunlin.train("lda", tmp_path / name, epochs=2) for name in ("data.csv", "data.parquet"))
+    np.testing.assert_array_equal(found.predict(tmp_path / "data.parquet"), expected.predict(tmp_path / "data.csv"))
+
+
 def test_recommend_skips_the_header_of_a_users_file(tmp_path):
     frame = pd.DataFrame({"user": np.arange(30) % 3, "item": np.arange(30), "rating": np.arange(30) % 5})
     frame.to_parquet(tmp_path / "ratings")

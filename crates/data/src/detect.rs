@@ -73,14 +73,15 @@ pub(crate) fn detect(input: &mut Input, reader: Reader) -> Result<Format> {
 }
 
 /// Returns the text format whose rules apply to a table with these column `names`.
-pub(crate) fn detect_from_columns(names: &[String], reader: Reader) -> Format {
+pub(crate) fn detect_from_columns(names: &[String], has_vectors: bool, reader: Reader) -> Format {
     let options = reader.options;
     let has_table_options = options.label.is_some() || !options.categorical.is_empty();
     match (options.format, options.kind.or(reader.training_data.map(|data| data.shape.kind))) {
         (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
         (None, Some(Kind::Ratings)) => Format::Ratings,
         _ if reader.expects_text() => Format::Csv,
-        (None, Some(Kind::Documents)) => Format::Docword,
+        // Without word counts, a topic model looks for a column of text.
+        (None, Some(Kind::Documents)) if has_vectors || !reader.is_training() => Format::Docword,
         (None, None) if !has_table_options && ratings::find_named_columns(names, options).is_some() => {
             Format::Ratings
         }

@@ -140,8 +140,8 @@ impl IdColumns {
         let splits = std::mem::take(&mut *lock(&self.splits));
         let count = splits.values().position(|(_, is_last)| *is_last).map_or(0, |last| last + 1);
         let recorded = splits.into_values().take(count).map(|(spool, _)| spool).reduce(Spool::append);
-        let (spool, is_integer) = match recorded {
-            Some(spool) => (spool, vec![false; self.names.len()]),
+        let (spool, types) = match recorded {
+            Some(spool) => (spool, vec![IdType::Text; self.names.len()]),
             None => self.read_columnar(source)?,
         };
         if spool.rows != rows + dropped.len() {
@@ -149,21 +149,13 @@ impl IdColumns {
             return Err(Error::Data(format!("{source}: --id-columns found {ids} IDs for {rows} rows")));
         }
         let dropped = dropped.iter().copied().collect();
-        Ok(IdRows {
-            names: spool.names.clone(),
-            is_integer,
-            spool,
-            chunk: Vec::new(),
-            offset: 0,
-            row: 0,
-            dropped,
-        })
+        Ok(IdRows { names: spool.names.clone(), types, spool, chunk: Vec::new(), offset: 0, row: 0, dropped })
     }
 
-    fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<bool>)> {
+    fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<IdType>)> {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         // Files may order their columns differently, so positions refer to the first one.
-        let (mut types, mut selected) = (vec![(false, false); self.names.len()], None::<Vec<String>>);
+        let (mut types, mut selected) = (vec![ColumnType::default(); self.names.len()], None::<Vec<String>>);
         for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
             let size = storage::metadata(&name)?.map(|metadata| metadata.bytes);
             if size == Some(0) {
@@ -193,10 +185,9 @@ impl IdColumns {
                 }
             };
             for_each_batch(&file, &positions, &implicit, |rows, columns| {
-                for ((has_integers, has_text), column) in types.iter_mut().zip(&mut *columns) {
+                for (column_type, column) in types.iter_mut().zip(&mut *columns) {
                     column.pad_timestamps();
-                    *has_integers |= column.is_integer();
-                    *has_text |= !column.is_integer() && column.values.iter().any(Option::is_some);
+                    column_type.add(column);
                 }
                 for row in 0..rows {
                     columns
@@ -207,7 +198,7 @@ impl IdColumns {
                 Ok(())
             })?;
         }
-        Ok((spool, types.into_iter().map(|(has_integers, has_text)| has_integers && !has_text).collect()))
+        Ok((spool, types.into_iter().map(|column| column.id_type).collect()))
     }
 }
 
@@ -366,15 +357,55 @@ impl TextColumn {
         }))
     }
 
-    /// Returns whether the type of the column fits in `i64`.
-    fn is_integer(&self) -> bool {
-        self.value_type.is_integer() && self.value_type != DataType::UInt64
+    fn id_type(&self) -> IdType {
+        match self.value_type {
+            DataType::UInt64 | DataType::FixedSizeBinary(16) => IdType::Text,
+            DataType::Binary
+            | DataType::LargeBinary
+            | DataType::BinaryView
+            | DataType::FixedSizeBinary(_) => IdType::Binary,
+            _ if self.value_type.is_integer() => IdType::Integer,
+            _ => IdType::Text,
+        }
     }
 
     fn pad_timestamps(&mut self) {
         if let DataType::Timestamp(unit, _) = self.value_type {
             self.values.iter_mut().flatten().for_each(|text| timestamp::pad(text, unit));
         }
+    }
+}
+
+/// The type that the text of a column of IDs stands for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IdType {
+    /// Text, and all types that have no other variant.
+    #[default]
+    Text,
+    /// 64-bit integers.
+    Integer,
+    /// Bytes; see [`unescape_binary`](crate::unescape_binary).
+    Binary,
+}
+
+/// The type of a column in the batches so far. It is text if they disagree.
+#[derive(Clone, Default)]
+struct ColumnType {
+    id_type: IdType,
+    has_values: bool,
+}
+
+impl ColumnType {
+    fn add(&mut self, column: &TextColumn) {
+        let (id_type, has_values) = (column.id_type(), column.values.iter().any(Option::is_some));
+        // A writer guesses the type of a column without values.
+        self.id_type = match (self.has_values, has_values) {
+            (true, true) if id_type != self.id_type => IdType::Text,
+            (false, _) if has_values || id_type != IdType::Text => id_type,
+            _ => self.id_type,
+        };
+        self.has_values |= has_values;
     }
 }
 
@@ -418,8 +449,8 @@ impl IdRecorder<'_> {
 pub struct IdRows {
     /// The names of the columns.
     pub names: Vec<String>,
-    /// Whether each column holds 64-bit integers. Columns of text tables never do, so `007` stays `007`.
-    pub is_integer: Vec<bool>,
+    /// The type of each column. Those of text tables are text, so `007` stays `007`.
+    pub types: Vec<IdType>,
     spool: Spool,
     chunk: Vec<u8>,
     /// The offset of the next value in `chunk`.

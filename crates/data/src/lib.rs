@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 mod arrays;
 mod bag_of_words;
 mod batches;
+mod binary_text;
 mod block_arrays;
 mod block_store;
 mod collective;
@@ -104,13 +105,14 @@ mod writer;
 
 pub use arrays::{Csr, Labels, WeightedLabels};
 pub use batches::Batches;
+pub use binary_text::unescape_binary;
 pub use block_store::BlockStore;
 pub use column_partition::{ColumnCounts, extract_columns, partition_columns};
 pub use compat::*;
 pub use csv::match_spellings;
 pub use float_text::push_f32;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk, split_into_folds};
-pub use id_columns::{IdColumns, IdRows, read_ids};
+pub use id_columns::{IdColumns, IdRows, IdType, read_ids};
 pub use input_size::estimate_input_bytes;
 pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
@@ -134,7 +136,7 @@ pub use spill::{SpillTarget, read_to_disk};
 pub use suggested_fix::Fix;
 pub use summary::{DetectedFormat, Summary, describe_data, summary};
 pub use synth::generators;
-pub use tsv::{table_cell, tsv_cell};
+pub use tsv::{is_altered_in_table, table_cell, tsv_cell};
 pub use writer::write;
 
 /// The kind of data in a block. Each model declares the kind that it accepts.

@@ -21,7 +21,6 @@ pub fn tsv_cell(text: &str) -> Cow<'_, str> {
 /// Works like [`tsv_cell`] for a table with this `separator`.
 pub fn table_cell(text: &str, separator: u8) -> Cow<'_, str> {
     let needs_quotes = |c: char| matches!(c, '"' | '\t' | '\n' | '\r') || c == char::from(separator);
-    let is_unprintable = |c: char| c.is_control() && !needs_quotes(c);
     let mut cell = Cow::Borrowed(text);
     if cell.contains(is_unprintable) {
         cell = cell.replace(is_unprintable, " ").into();
@@ -33,6 +32,15 @@ pub fn table_cell(text: &str, separator: u8) -> Cow<'_, str> {
         cell = format!("\"{}\"", cell.replace('"', "\"\"")).into();
     }
     cell
+}
+
+/// Returns whether a program that reads the result of [`table_cell`] gets other text than `text`.
+pub fn is_altered_in_table(text: &str) -> bool {
+    text.contains(is_unprintable) || is_formula(text)
+}
+
+fn is_unprintable(character: char) -> bool {
+    character.is_control() && !matches!(character, '\t' | '\n' | '\r')
 }
 
 /// Returns whether a spreadsheet would evaluate `text`. A sign on its own, which is a common class name, is plain text.

@@ -1,12 +1,14 @@
 //! The destination of predictions and recommendations: standard output, or a text or Parquet file.
 
+use crate::format::plural;
 use arrow_array::{ArrayRef, RecordBatch};
-use dunlin::data::{check_overwrite, table_cell};
+use dunlin::data::{check_overwrite, is_altered_in_table, table_cell};
 use dunlin::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -58,8 +60,11 @@ pub(crate) enum Output<'a> {
 
 impl Output<'_> {
     /// Opens the file `path`, whose extension selects the format, or else standard output. Then calls `write`. A regular
-    /// file appears only when it is complete.
-    pub(crate) fn write(path: Option<&Path>, write: impl FnOnce(&mut Output) -> Result<()>) -> Result<()> {
+    /// file appears only when it is complete. Returns a warning if IDs had to be changed.
+    pub(crate) fn write(
+        path: Option<&Path>,
+        write: impl FnOnce(&mut Output) -> Result<()>,
+    ) -> Result<Option<String>> {
         let Some(path) = path else {
             let mut stdout = std::io::stdout().lock();
             return Output::text(&mut stdout, b'\t', "cannot write to standard output").finish(write);
@@ -76,21 +81,28 @@ impl Output<'_> {
             return write(&mut File::create(path).map_err(Error::io(context))?);
         }
         let mut file = AtomicFile::create(path).map_err(Error::io(context))?;
-        write(file.file())?;
-        file.commit().map_err(Error::io(context))
+        let warning = write(file.file())?;
+        file.commit().map(|()| warning).map_err(Error::io(context))
     }
 
     fn text<'a>(out: &'a mut dyn Write, separator: u8, context: &'a str) -> Output<'a> {
-        Output::Text(TextWriter { separator, out: BufWriter::new(out), context })
+        Output::Text(TextWriter {
+            separator,
+            out: BufWriter::new(out),
+            context,
+            altered_ids: AlteredIds::default(),
+        })
     }
 
-    fn finish(mut self, write: impl FnOnce(&mut Output) -> Result<()>) -> Result<()> {
+    fn finish(mut self, write: impl FnOnce(&mut Output) -> Result<()>) -> Result<Option<String>> {
         write(&mut self)?;
         match self {
-            Output::Text(mut text) => text.out.flush().map_err(Error::io(text.context)),
+            Output::Text(mut text) => {
+                text.out.flush().map(|()| text.altered_ids.warning()).map_err(Error::io(text.context))
+            }
             Output::Parquet(file) => file
                 .writer
-                .map_or(Ok(()), |writer| writer.close().map(drop).map_err(write_error(file.context))),
+                .map_or(Ok(None), |writer| writer.close().map(|_| None).map_err(write_error(file.context))),
         }
     }
 }
@@ -102,9 +114,38 @@ pub(crate) struct TextWriter<'a> {
     out: BufWriter<&'a mut dyn Write>,
     /// The start of error messages.
     context: &'a str,
+    altered_ids: AlteredIds,
+}
+
+/// The cells whose IDs a join with the input would not find.
+#[derive(Default)]
+struct AlteredIds {
+    count: usize,
+    first: Option<String>,
+}
+
+impl AlteredIds {
+    fn warning(self) -> Option<String> {
+        let (first, cells) = (self.first?, plural(self.count, "cell"));
+        Some(format!(
+            "IDs such as {first:?} were changed in {cells}, so that spreadsheets show them as text; --json and --output \
+             NAME.parquet keep them as they are"
+        ))
+    }
 }
 
 impl TextWriter<'_> {
+    /// Appends `id` and a separator to a `line`.
+    pub(crate) fn push_id(&mut self, id: &str, line: &mut Vec<u8>) {
+        let cell = table_cell(id, self.separator);
+        if matches!(cell, Cow::Owned(_)) && is_altered_in_table(id) {
+            self.altered_ids.count += 1;
+            self.altered_ids.first.get_or_insert_with(|| id.into());
+        }
+        line.extend_from_slice(cell.as_bytes());
+        line.push(self.separator);
+    }
+
     /// Returns whether the file is CSV, which has a header and the same columns as Parquet.
     pub(crate) fn is_csv(&self) -> bool {
         self.separator == b','

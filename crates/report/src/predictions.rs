@@ -5,7 +5,7 @@ mod parquet_file;
 use crate::output::{Output, TextWriter};
 use dunlin::Result;
 use dunlin::algorithm::metadata::Predicted;
-use dunlin::data::{Batches, IdRows, Notes, push_f32, table_cell};
+use dunlin::data::{Batches, IdRows, IdType, Notes, push_f32, table_cell};
 use dunlin::evaluation::predicted_class;
 use dunlin::model::{EncodedRows, Predictor};
 use serde_json::json;
@@ -80,7 +80,8 @@ impl<'a> PredictionFormatter<'a> {
     }
 
     /// Writes one row for each row of `input` to the file `output`, or to standard output. The file's extension
-    /// selects Parquet, CSV or tab-separated text. A regular file appears only when it is complete.
+    /// selects Parquet, CSV or tab-separated text. A regular file appears only when it is complete. Returns a
+    /// warning if IDs had to be changed.
     ///
     /// # Errors
     /// Returns the model's error, or [`dunlin::Error::Io`] if the output cannot be written.
@@ -89,7 +90,7 @@ impl<'a> PredictionFormatter<'a> {
         input: PredictionInput,
         format: PredictionFormat,
         output: Option<&Path>,
-    ) -> Result<()> {
+    ) -> Result<Option<String>> {
         Output::write(output, |output| match output {
             Output::Text(out) => self.write_text(input, format, out),
             Output::Parquet(out) => parquet_file::write(self, input, format, out),
@@ -151,7 +152,7 @@ impl<'a> PredictionFormatter<'a> {
                 out.write_header(&Vec::from_iter(id_names.iter().cloned().chain(names)))?;
             }
             match &mut ids {
-                Some(ids) => push_with_ids(&rows, ids, (format, separator), &mut text)?,
+                Some(ids) => push_with_ids(&rows, ids, (format, out), &mut text)?,
                 None => text.extend_from_slice(&rows.bytes),
             }
             out.write(&text)
@@ -259,25 +260,23 @@ fn best_class(values: &[f32]) -> (usize, f32) {
 fn push_with_ids(
     rows: &EncodedRows,
     ids: &mut IdRows,
-    (format, separator): (PredictionFormat, u8),
+    (format, out): (PredictionFormat, &mut TextWriter),
     text: &mut Vec<u8>,
 ) -> Result<()> {
-    let (names, is_integer, mut start) = (ids.names.clone(), ids.is_integer.clone(), 0);
+    let (names, types, mut start) = (ids.names.clone(), ids.types.clone(), 0);
     for end in &rows.ends {
         if format == PredictionFormat::Json {
             let mut object = serde_json::Map::new();
             ids.next_row(&mut |column, value| {
-                let integer =
-                    value.filter(|_| is_integer[column]).and_then(|value| value.parse::<i64>().ok());
+                let integer = value
+                    .filter(|_| types[column] == IdType::Integer)
+                    .and_then(|value| value.parse::<i64>().ok());
                 object.insert(names[column].clone(), integer.map_or_else(|| value.into(), Into::into));
             })?;
             text.extend(format!("{{\"ids\":{},", serde_json::Value::Object(object)).bytes());
             start += 1; // The opening brace.
         } else {
-            ids.next_row(&mut |_, value| {
-                text.extend_from_slice(table_cell(value.unwrap_or_default(), separator).as_bytes());
-                text.push(separator);
-            })?;
+            ids.next_row(&mut |_, value| out.push_id(value.unwrap_or_default(), text))?;
         }
         text.extend_from_slice(&rows.bytes[start..*end]);
         start = *end;

@@ -4,7 +4,7 @@ use crate::output::{Output, ParquetWriter, TextWriter};
 use crate::predictions::f32_to_json;
 use arrow_array::{ArrayRef, Float32Array, Int32Array, Int64Array, StringArray};
 use dunlin::Result;
-use dunlin::data::{KeyRole, push_f32, table_cell};
+use dunlin::data::{KeyRole, push_f32};
 use dunlin::model::SavedModel;
 use dunlin_models::ranking::ScoredItem;
 use serde_json::json;
@@ -45,7 +45,7 @@ impl<'a> Queries<'a> {
 }
 
 /// Writes the lists that `rank` emits to the file `path`, or to standard output. Text has one line per item, or one
-/// object per list if `is_json` is set.
+/// object per list if `is_json` is set. Returns a warning if IDs had to be changed.
 ///
 /// # Errors
 /// Returns the error of `rank`, or [`dunlin::Error::Io`] if the output cannot be written.
@@ -54,7 +54,7 @@ pub fn write(
     queries: Queries,
     (path, is_json): (Option<&Path>, bool),
     rank: impl FnOnce(EmitList) -> Result<()>,
-) -> Result<()> {
+) -> Result<Option<String>> {
     let lists = Lists { model, queries };
     Output::write(path, |output| match output {
         Output::Text(out) if is_json => rank(&mut |(query, items)| lists.write_json(query, &items, out)),
@@ -85,12 +85,10 @@ impl Lists<'_> {
     }
 
     fn write_lines(&self, query: usize, items: &[ScoredItem], out: &mut TextWriter) -> Result<()> {
-        let (query, mut lines) = (table_cell(&self.queries.ids()[query], out.separator), Vec::new());
+        let mut lines = Vec::new();
         for (scored, rank) in items.iter().zip(1..) {
-            for cell in [&query, &table_cell(&self.item_id(scored), out.separator)] {
-                lines.extend_from_slice(cell.as_bytes());
-                lines.push(out.separator);
-            }
+            out.push_id(&self.queries.ids()[query], &mut lines);
+            out.push_id(&self.item_id(scored), &mut lines);
             push_f32(&mut lines, scored.score);
             if out.is_csv() {
                 lines.extend(format!(",{rank}").bytes());

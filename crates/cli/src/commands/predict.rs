@@ -102,7 +102,10 @@ impl Predict {
         if format == PredictionFormat::Values && self.output.is_none() && std::io::stdout().is_terminal() {
             log_line(&format!("dunlin: {output_description}{}", formatter.label_list()));
         }
-        formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())
+        let warning =
+            formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())?;
+        warning.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
+        Ok(())
     }
 }
 

@@ -65,7 +65,7 @@ impl Recommend {
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let destination = (self.output.as_deref(), self.json);
-        if let Some(item) = &self.similar {
+        let warning = if let Some(item) = &self.similar {
             let index = saved_model.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown_id_error("item", item, &saved_model.names.columns))?;
             recommendations::write(
@@ -86,7 +86,9 @@ impl Recommend {
             recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
                 recommender.recommend_for_users(&users, self.n, &seen, emit)
             })
-        }
+        }?;
+        warning.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
+        Ok(())
     }
 
     fn inputs(&self) -> Vec<String> {

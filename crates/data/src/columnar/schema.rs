@@ -154,8 +154,8 @@ pub(super) fn keys(schema: &Schema) -> Vec<(Key, usize)> {
     names.filter(|(name, _)| !name.starts_with("__index_level_")).map(key).collect()
 }
 
-/// A function that returns the text format whose rules apply to a table with the given column names.
-pub(crate) type ChooseFormat = fn(&[String], Reader) -> Format;
+/// A function that returns the text format whose rules apply to a table, given its column names and whether any column has vectors.
+pub(crate) type ChooseFormat = fn(&[String], bool, Reader) -> Format;
 
 /// Returns the keys of the `key=value` directories in `path` that become columns: the directories below
 /// `source`, and any others whose key is a column of the training data.
@@ -235,7 +235,9 @@ pub(super) fn describe(
     let directories = directory_keys(range.name, source, reader).into_iter().filter(|_| !is_legacy);
     let (stored_keys, directories): (Vec<_>, Vec<_>) = directories.partition(|key| names.contains(key));
     names.extend(directories.iter().cloned());
-    let format = choose_format(&names, reader);
+    let has_vectors = |data_type: &DataType| is_list(data_type) || is_spark_vector(data_type);
+    let format =
+        choose_format(&names, schema.fields().iter().any(|field| has_vectors(field.data_type())), reader);
     let new_field = |key: Key, value_type, kind| {
         let is_ignored = reader.options.ignore.iter().any(|name| {
             *name == key.0 || !names.contains(name) && name.trim().to_lowercase() == key.0.to_lowercase()
@@ -276,12 +278,11 @@ pub(super) fn describe(
         {
             continue;
         }
-        let has_vectors = is_list(data_type) || is_spark_vector(data_type);
         let is_used = !field.is_ignored && format != Format::Ratings;
         let training_length = training_lengths.get(field.name.as_str()).copied().filter(|_| is_used);
         // New data may have only nulls in a column of lists, whose type the writer then cannot know.
         let lacks_lists = training_length.is_some() && file.has_only_nulls(&(0..range.size), position)?;
-        if lacks_lists || is_used && has_vectors {
+        if lacks_lists || is_used && has_vectors(data_type) {
             let length = if lacks_lists { training_length } else { first_length(file, range, position)? };
             if let Some((length, expected)) = length.zip(training_length) {
                 field.check_length(range.name, length, expected)?;

@@ -2,7 +2,7 @@
 
 use super::schema::scalar_type;
 use crate::decode_errors::{catch_panic, decode_error};
-use crate::timestamp;
+use crate::{binary_text, timestamp};
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef, GenericStringArray, OffsetSizeTrait};
@@ -258,11 +258,11 @@ impl Values {
             Utf8 => copy_text(array.as_string::<i32>()),
             LargeUtf8 => copy_text(array.as_string::<i64>()),
             Utf8View => collect_text(array.as_string_view().iter(), String::push_str),
-            Binary => collect_text(array.as_binary::<i32>().iter(), push_bytes),
-            LargeBinary => collect_text(array.as_binary::<i64>().iter(), push_bytes),
-            BinaryView => collect_text(array.as_binary_view().iter(), push_bytes),
+            Binary => collect_text(array.as_binary::<i32>().iter(), binary_text::push),
+            LargeBinary => collect_text(array.as_binary::<i64>().iter(), binary_text::push),
+            BinaryView => collect_text(array.as_binary_view().iter(), binary_text::push),
             FixedSizeBinary(16) => collect_text(array.as_fixed_size_binary().iter(), push_uuid),
-            FixedSizeBinary(_) => collect_text(array.as_fixed_size_binary().iter(), push_bytes),
+            FixedSizeBinary(_) => collect_text(array.as_fixed_size_binary().iter(), binary_text::push),
             Date32 => {
                 format_times(array, |text, days| timestamp::push(text, days * SECONDS_PER_DAY, 1, false))
             }
@@ -306,14 +306,6 @@ fn collect_text<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut S
         starts.push(text.len());
     }
     TypedValues::Text(text, starts)
-}
-
-/// Appends bytes as text. Some writers do not mark their strings as UTF-8.
-fn push_bytes(text: &mut String, value: &[u8]) {
-    for chunk in value.utf8_chunks() {
-        text.push_str(chunk.valid());
-        text.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
 }
 
 fn push_uuid(text: &mut String, value: &[u8]) {

@@ -3,9 +3,9 @@
 use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class, distinct_name};
 use crate::output::{Column, ParquetWriter};
 use arrow_array::builder::StringBuilder;
-use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, StringArray};
+use arrow_array::{ArrayRef, BinaryArray, Float32Array, Float64Array, Int64Array, StringArray};
 use dunlin::Result;
-use dunlin::data::{IdRows, KeyRole};
+use dunlin::data::{IdRows, IdType, KeyRole, unescape_binary};
 use std::sync::Arc;
 
 /// The size of the encoded rows that are converted to columns together, and the limit for their IDs.
@@ -65,9 +65,14 @@ impl Batcher<'_> {
         }
         let column = |(index, mut builder): (usize, StringBuilder)| {
             let text = builder.finish();
-            let values: ArrayRef = match ids.is_integer[index] {
-                true => Arc::new(text.iter().map(|value| value?.parse::<i64>().ok()).collect::<Int64Array>()),
-                false => Arc::new(text),
+            let values: ArrayRef = match ids.types[index] {
+                IdType::Integer => {
+                    Arc::new(text.iter().map(|value| value?.parse::<i64>().ok()).collect::<Int64Array>())
+                }
+                IdType::Binary => {
+                    Arc::new(text.iter().map(|value| value.map(unescape_binary)).collect::<BinaryArray>())
+                }
+                _ => Arc::new(text),
             };
             (ids.names[index].clone(), values, true)
         };
