@@ -13,6 +13,7 @@ mod upload;
 
 use crate::background::BackgroundTask;
 use crate::model::TrainingSpec;
+use crate::protocol::StoredLayer;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Error, Result};
@@ -21,7 +22,7 @@ pub(crate) use layer_store::{LayerStore, RunLayerStore};
 use manifest::Manifest;
 use std::path::Path;
 use std::sync::Arc;
-pub(crate) use stored_layer::{LayerFile, StoredLayer};
+pub(crate) use stored_layer::LayerFile;
 pub(crate) use upload::start_upload;
 
 const DIRECTORY: &str = "saved";

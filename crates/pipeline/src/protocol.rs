@@ -8,9 +8,9 @@ use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Channel, Error, RankFailure};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::checkpoint::StoredLayer;
 use crate::history::{Commit, History};
 use crate::model::TrainingSpec;
 
@@ -104,6 +104,16 @@ pub(crate) struct StepTag {
     pub(crate) term: Term,
     pub(crate) view: u64,
     pub(crate) step: u64,
+}
+
+/// The location of a layer in a committed checkpoint.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoredLayer {
+    /// The path or URL of the checkpoint.
+    pub(crate) directory: PathBuf,
+    pub(crate) layer: u32,
+    /// The entry in the manifest. Format 0 has none.
+    pub(crate) checksum: Option<String>,
 }
 
 /// The full-model replica's decision on a finished step.

@@ -116,7 +116,7 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
     assert rollbacks(tmp_path) == [
         "lost the steps from 5 to 6, which no checkpoint or worker holds; resuming after step 4"
     ]
-    assert not [event for event in ledger(tmp_path, "remark") if "cannot use the run directory" in event["text"]]
+    assert not [event for event in ledger(tmp_path, "remark") if "training will pause" in event["text"]]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -124,7 +124,7 @@ def test_the_leader_transfers_checkpoints_for_workers_without_its_directory(tmp_
     found = train_distributed(tmp_path, 2, STEPS, "kill-6", "unshared", workers=2)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert len(rollbacks(tmp_path)) == 1
-    assert sum("cannot use the run directory" in event["text"] for event in ledger(tmp_path, "remark")) == 1
+    assert sum("training will pause" in event["text"] for event in ledger(tmp_path, "remark")) == 1
 
 
 def test_workers_keep_their_layers_in_a_bucket(tmp_path, monkeypatch, expected):

@@ -1,11 +1,9 @@
 //! Access to checkpoints one layer at a time, for a leader that keeps no copy of the model.
 
 use super::upload::Destination;
-use super::{
-    Checkpoint, ReadError, ReadResult, StagedCheckpoint, StoredLayer, layer_file, list, shared_location,
-};
+use super::{Checkpoint, ReadError, ReadResult, StagedCheckpoint, layer_file, list, shared_location};
 use crate::model::TrainingSpec;
-use crate::protocol::unrecoverable_error;
+use crate::protocol::{StoredLayer, unrecoverable_error};
 use crate::serialized_layer::SerializedLayer;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_store::{EventFile, RunReader, RunWriter};

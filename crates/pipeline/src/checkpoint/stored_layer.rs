@@ -2,30 +2,19 @@
 
 use super::{ReadError, ReadResult, layer_file, manifest};
 use crate::background::StorageTask;
+use crate::protocol::StoredLayer;
 use crate::serialized_layer::{MAX_LAYER_BYTES, SerializedLayer, append_part};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
 use dunlin_store::Store;
-use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::hash::Hasher;
 use std::io::{Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 
 /// The size of a single read.
 const PART_BYTES: usize = if cfg!(test) { 24 } else { 1 << 20 };
-
-/// The location of a layer, which can be sent to a worker.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StoredLayer {
-    /// The path or URL of the checkpoint.
-    pub(crate) directory: PathBuf,
-    pub(crate) layer: u32,
-    /// The entry in the manifest. Format 0 has none.
-    pub(crate) checksum: Option<String>,
-}
 
 impl StoredLayer {
     /// Starts a worker's download of the layer. The task returns a file, because glibc would keep the memory that its
@@ -105,7 +94,7 @@ impl SerializedLayer for LayerFile {
 /// Creates a file without a name in the temporary directory.
 pub(super) fn temporary_file() -> Result<File> {
     let path = scratch_path(&scratch_dir(), "checkpoint");
-    create_unlinked(&path).map_err(Error::io(format!("cannot create {}", path.display())))
+    create_unlinked(&path).map_err(Error::io(format!("cannot create {} in TMPDIR", path.display())))
 }
 
 pub(super) fn write_temporary(file: &mut File, bytes: &[u8]) -> Result<()> {

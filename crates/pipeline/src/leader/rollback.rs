@@ -255,7 +255,7 @@ impl Leader {
             Some(latest) if latest.uses_uploads => {
                 latest.uses_uploads = false;
                 format!(
-                    "training will pause for checkpoints, because {worker} cannot use the run directory: {error}"
+                    "training will pause for checkpoints, because {worker} could not {action} one itself: {error}"
                 )
             }
             _ => return,

@@ -2,10 +2,10 @@
 
 use super::toy::{LAYERS, ToyModel};
 use super::{Checkpoint, LEADER, REPEATING, Simulation, check_random_faults, spec, train_alone};
-use crate::checkpoint::{LayerStore, StoredLayer};
+use crate::checkpoint::LayerStore;
 use crate::ledger::Event;
 use crate::model::TrainingSpec;
-use crate::protocol::PipelineMessage;
+use crate::protocol::{PipelineMessage, StoredLayer};
 use crate::serialized_layer::SerializedLayer;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
@@ -287,7 +287,7 @@ fn the_leader_receives_no_gradient_and_saves_when_it_is_stopped() {
     simulation.node.leader.stop();
     simulation.run_until(&mut stream, |_| false);
     assert_eq!(simulation.checkpoint.0, 5);
-    assert_eq!(simulation.messages("cannot use the run directory").len(), 1);
+    assert_eq!(simulation.messages("training will pause for checkpoints").len(), 1);
     assert_eq!(simulation.events.last(), Some(&Event::Ended { step: 5, reason: "interrupted".into() }));
 }
 

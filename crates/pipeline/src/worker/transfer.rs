@@ -1,8 +1,7 @@
 //! Transfers layers between workers, and between them and the checkpoints of a leader without a copy.
 
 use super::Worker;
-use crate::checkpoint::StoredLayer;
-use crate::protocol::{Envelope, PipelineMessage, StepTag};
+use crate::protocol::{Envelope, PipelineMessage, StepTag, StoredLayer};
 use crate::serialized_layer::{MAX_LAYER_BYTES, append_part, parts};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
