@@ -140,13 +140,14 @@ class Backend:
         if interval := self._settings.options.interval:
             if self._local_sgd is None:
                 self._local_sgd = LocalSgd(job, interval)
-            self._local_sgd.add_model(model, shares_buffers=getattr(ddp, _buffer_option(ddp)))
+            ignored = set(ddp.parameters_to_ignore) if getattr(ddp, _buffer_option(ddp)) else None
+            self._local_sgd.add_model(model, ignored)
             self._new_models.add(ddp)
-            ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
+            _register_hook(ddp, self._local_sgd.reduce_bucket)
         elif self._settings.compression != "f32":
-            compression = Compression(job, ddp.process_group)
+            compression = Compression(job, ddp)
             self._compressions.add(compression)
-            ddp.register_comm_hook(compression.reduce_bucket, _run_hook)
+            _register_hook(ddp, compression.reduce_bucket)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
@@ -218,6 +219,12 @@ class Backend:
 def _buffer_option(ddp: Any) -> str:
     """Return the attribute that makes a forward pass broadcast the buffers."""
     return "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
+
+
+def _register_hook(ddp: Any, reduce: Callable[[Any], torch.Tensor]) -> None:
+    ddp.register_comm_hook(reduce, _run_hook)
+    # This list is copied and pickled with the wrapper. As with any hook, a copy uses the plain all-reduce.
+    ddp._comm_hooks[-1] = _run_hook, None
 
 
 def _run_hook(reduce: Callable[[Any], torch.Tensor], bucket: Any) -> Any:

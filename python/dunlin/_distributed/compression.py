@@ -23,10 +23,18 @@ from .process_group import ElasticProcessGroup
 class Compression:
     """The ``allreduce`` strategy with ``--compression``."""
 
-    def __init__(self, job: Job, process_group: ElasticProcessGroup) -> None:
-        self._job, self._process_group = job, process_group
+    def __init__(self, job: Job, ddp: Any) -> None:
+        self._job = job
+        self._process_group: ElasticProcessGroup = ddp.process_group
         #: The `ErrorFeedback` of each parameter. It is not kept by bucket, because DDP rebuilds its buckets.
         self._feedback = WeakIdKeyDictionary()
+        #: The IDs of the parameters that a backward pass has reached since their last reduction.
+        self._reached: set[int] = set()
+        self._may_skip_parameters = ddp.find_unused_parameters
+        for parameter in ddp.module.parameters():
+            self._feedback[parameter] = ErrorFeedback()
+            if parameter.requires_grad:
+                self._watch(parameter)
 
     def before_step(self, parameters: Iterable[Tensor]) -> None:
         """Prepare an optimizer step for `parameters`, which may belong to other models."""
@@ -47,18 +55,26 @@ class Compression:
                 f"{gradients.dtype}; convert the model, or remove the flag"
             )
         sizes = [parameter.numel() for parameter in parameters]
-        feedback = list(map(self._feedback_of, parameters))
+        feedback = [self._feedback.setdefault(parameter, ErrorFeedback()) for parameter in parameters]
+        reached = [id(parameter) in self._reached for parameter in parameters]
+        self._reached.difference_update(map(id, parameters))
+        for parameter, each, is_reached in zip(parameters, feedback, reached, strict=True):
+            if not is_reached:
+                each.undo_if_discarded(parameter.grad)
 
         def average(headers: list[Header]) -> tuple[Tensor, dict[int, NDArray[np.float32]] | None]:
             total = gradients.to("cpu", torch.float32, copy=True)
             divisor = max(1, sum(header["is_counted"] for header in headers))
             bounds = np.sum([header["magnitudes"] for header in headers], axis=0)
             overflows = not isfinite(bounds.max())  # Quantization would hide that from GradScaler.
-            if overflows or not all(header["quantizes"] for header in headers):
+            # DDP discards the result for a parameter that no rank has used, so its residual must wait. If the bucket
+            # has its gradient from an earlier pass, that must stay as it is.
+            used = bounds > 0
+            is_stale = used & ~np.any([header["reached"] for header in headers], axis=0)
+            is_exact = not all(header["quantizes"] for header in headers)
+            if overflows or is_exact or (self._may_skip_parameters and is_stale.any()):
                 self._job.group.sum(total.numpy())
                 return total.div_(divisor), None if overflows else {}
-            # DDP discards the result for a parameter that no rank has used, so its residual must wait.
-            used = bounds > 0
             previous = [each.residual if is_used else None for each, is_used in zip(feedback, used, strict=True)]
             residuals = self._job.group.sum_quantized(total.numpy(), sizes, previous, bounds.max())
             for part in total.div_(divisor).split(sizes):
@@ -68,7 +84,9 @@ class Compression:
         operation = f"the all_reduce of {gradients.numel()} gradients"
         magnitudes = list(map(magnitude, gradients.split(sizes)))
         quantizes = can_quantize(self._job.group, self._job.settings.compression, feedback)
-        mean, residuals = self._process_group.run(operation, average, magnitudes=magnitudes, quantizes=quantizes)
+        mean, residuals = self._process_group.run(
+            operation, average, magnitudes=magnitudes, quantizes=quantizes, reached=reached
+        )
         if residuals is None:
             for each in self._feedback.values():
                 each.reset()  # GradScaler now lowers its scale, which would inflate the residuals.
@@ -77,20 +95,15 @@ class Compression:
                 feedback[index].residual = residual
         return gradients.copy_(mean)
 
-    def _feedback_of(self, parameter: Tensor) -> ErrorFeedback:
-        """Return the feedback of `parameter`, which watches its gradient from the first call on."""
-        if parameter not in self._feedback:
-            if not parameter.requires_grad:  # It is frozen for this pass.
-                return ErrorFeedback()
-            new, reference = ErrorFeedback(), ref(parameter)
+    def _watch(self, parameter: Tensor) -> None:
+        """Look at the gradient of `parameter` before a backward pass adds to it."""
+        feedback, reached, reference = self._feedback[parameter], self._reached, ref(parameter)
 
-            def before_accumulation(_: object) -> None:
-                new.undo_if_discarded(getattr(reference(), "grad", None))
+        def before_accumulation(_: object) -> None:
+            if (live := reference()) is not None:
+                feedback.undo_if_discarded(live.grad)
+                reached.add(id(live))
 
-            # DDP keeps this node alive. Unlike a hook on the parameter, it is not pickled with the model.
-            with torch.enable_grad():
-                torch.autograd.graph.get_gradient_edge(parameter).node.register_prehook(before_accumulation)
-            self._feedback[parameter] = new
-        feedback: ErrorFeedback = self._feedback[parameter]
-        feedback.undo_if_discarded(parameter.grad)  # This rank's pass may not have reached the parameter.
-        return feedback
+        # DDP keeps this node alive. Unlike a hook on the parameter, it is not pickled with the model.
+        with torch.enable_grad():
+            torch.autograd.graph.get_gradient_edge(parameter).node.register_prehook(before_accumulation)

@@ -73,8 +73,8 @@ class LocalSgd:
             self._job.barrier(f"DistributedDataParallel() after {self._steps} optimizer steps")
             self._make_identical()
 
-    def add_model(self, model: nn.Module, *, shares_buffers: bool) -> None:
-        """Start averaging `model`, while the replicas are identical.
+    def add_model(self, model: nn.Module, ignored_buffers: set[str] | None) -> None:
+        """Start averaging `model`, while the replicas are identical. With `ignored_buffers`, DDP broadcasts all others.
 
         Models from earlier steps are set aside until they train again, so that the folds of a
         cross-validation do not accumulate.
@@ -83,8 +83,8 @@ class LocalSgd:
             averaging.check_supported(model, self._job.settings.strategy)
         except ValueError as error:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
-        if shares_buffers:
-            self._weights.broadcasting_models.add(model)
+        if ignored_buffers is not None:
+            self._weights.broadcasting_models[model] = ignored_buffers
         if self._has_model(model):
             return
         if self._model_steps:

@@ -8,7 +8,7 @@ the script has swapped in other weights, or restores a copy from before the aver
 from __future__ import annotations
 
 from itertools import chain
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
@@ -21,8 +21,9 @@ class TrainedWeights:
     """The trained weights of a replica, and their average over the ranks."""
 
     def __init__(self, replica: Replica, strategy: Averaging) -> None:
-        #: The models whose buffers get the values of rank 0, as with DDP. Running statistics are always averaged.
-        self.broadcasting_models = WeakSet[nn.Module]()
+        #: The models whose buffers get the values of rank 0, as with DDP, each with the names that DDP ignores.
+        #: Running statistics are always averaged.
+        self.broadcasting_models = WeakKeyDictionary[nn.Module, set[str]]()
         self._replica, self._strategy = replica, strategy
         #: The buffers after the latest step. The strategy has the parameters.
         self._buffers: dict[str, Tensor] = {}
@@ -35,7 +36,8 @@ class TrainedWeights:
 
     def broadcast_buffers(self) -> dict[str, Tensor]:
         """Return the buffers that get the values of rank 0, by name."""
-        shared = {buffer for model in self.broadcasting_models for buffer in model.buffers()}
+        models = self.broadcasting_models.items()
+        shared = {buffer for model, ignored in models for name, buffer in model.named_buffers() if name not in ignored}
         buffers, statistics = self._replica.buffers(), self._replica.running_statistics()
         return {name: buffer for name, buffer in buffers.items() if buffer in shared and name not in statistics}
 

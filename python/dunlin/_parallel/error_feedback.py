@@ -34,14 +34,18 @@ class ErrorFeedback:
 
     def undo_if_discarded(self, gradient: Tensor | None) -> None:
         """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
-        # A script that updates the parameter without an optimizer also clears its gradients, but after using them.
-        if self._steps and self.residual is not self._at_last_step and _is_cleared(gradient):
+        if self.residual is self._at_last_step or not _is_cleared(gradient):
+            return
+        self._discards += 1
+        # Before the first step, it may be a script that updates the parameter without an optimizer.
+        if self._steps:
             self.residual = self._at_last_step
-            self._discards += 1
             self.is_unreliable |= self._discards >= max(_MIN_DISCARDS, _MIN_DISCARD_RATE * self._steps)
 
     def record_step(self) -> None:
         """Note that an optimizer has used the gradient."""
+        if self._discards and not self._steps:  # The residual includes gradients that were not meant for training.
+            self.residual, self._discards = None, 0
         self._at_last_step = self.residual
         self._steps += 1
 

@@ -578,10 +578,32 @@ def test_compression_supports_loss_scaling_and_unused_parameters(uses_join):
     assert 0.8 < gradients("top", [(0, 1), (1, 1)] * 400).mean() < 1.01
 
 
+def accumulate_over_tasks():
+    """Return the mean weight after each head has had the gradient 1 in every step, and whether that was compressed."""
+    results = []
+    for options in {}, {"gradient_as_bucket_view": True}:
+        network, steps = Heads(), 400
+        model = DistributedDataParallel(network, find_unused_parameters=True, **options)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 / steps)
+        for _ in range(steps):
+            optimizer.zero_grad()
+            for head, factor in (0, 1), (0, 0), (1, 1):
+                model(head, factor).backward()
+            is_compressed = bool(network.heads[0].grad.count_nonzero() < 10)
+            optimizer.step()
+        results.append(([head.mean().item() for head in copy.deepcopy(model).module.heads], is_compressed))
+    return results
+
+
+def test_top_compression_keeps_the_gradient_of_a_parameter_that_a_later_pass_skips():
+    for means, is_compressed in launch(in_group, Settings(compression="top"), accumulate_over_tasks)[0]:
+        assert (means, is_compressed) == (pytest.approx([-0.93, -0.93], abs=0.08), True)
+
+
 def train_with_cleared_gradients(uses_join):
     """Return the mean weight and the number of warnings for several scripts that should all reach -1."""
     results = {}
-    for script in ("plain", "accumulating", "rare spike", "manual update", "GAN", "gradient surgery"):
+    for script in ("plain", "accumulating", "rare spike", "warm-up", "manual update", "GAN", "gradient surgery"):
         model, steps = nn.Sequential(nn.Linear(99, 1)), 400
         weights = [nn.init.zeros_(weight) for weight in model.parameters()]
         optimizer = torch.optim.SGD(weights, lr=1 / steps)
@@ -593,6 +615,9 @@ def train_with_cleared_gradients(uses_join):
 
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
+            for _ in range(100 * (script == "warm-up")):
+                backward(-3)
+                optimizer.zero_grad()
             for step in range(steps):
                 if step and (script == "GAN" or (script == "rare spike" and step % 100 == 0)):
                     backward(-3 if script == "GAN" else -1000)
@@ -623,7 +648,7 @@ def test_top_compression_applies_exactly_the_gradients_that_the_script_uses(uses
     in_backend = () if uses_join else (in_group, Settings(compression="top"))
     results = launch(*in_backend, train_with_cleared_gradients, uses_join)[0]
     assert results["plain"] == results["rare spike"]
-    for script in "plain", "accumulating", "manual update":
+    for script in "plain", "accumulating", "warm-up", "manual update":
         assert results[script] == (pytest.approx(-0.9, abs=0.1), 0), script  # The rest is still unsent.
     assert results["GAN"] == (pytest.approx(-1, abs=0.02), 1)
     assert results["gradient surgery"][0] == pytest.approx(-1, abs=0.02)
@@ -920,6 +945,8 @@ def test_join_warns_if_it_has_trained_with_different_buffers():
 def buffers_in_each_step(broadcasts):
     network, seen = mlp(), []
     network.register_buffer("offset", torch.zeros(()))
+    network.register_buffer("own", torch.tensor(dist.get_rank()))
+    network._ddp_params_and_buffers_to_ignore = ["own"]
     model, optimizer = DistributedDataParallel(network, broadcast_buffers=broadcasts), sgd(network)
     for step in range(6):
         if dist.get_rank() == 0 and step in (0, 2):
@@ -927,6 +954,7 @@ def buffers_in_each_step(broadcasts):
         cross_entropy(model(batch(step)[0]), batch(step)[1]).backward()
         seen.append(network.offset.item())
         optimizer.step()
+    assert copy.deepcopy(model.eval()).module.own == dist.get_rank()
     return seen
 
 
