@@ -259,7 +259,8 @@ fn upload_unless_shared(
             .map_err(Error::io(format!("cannot write {}", marker_path.display())))?;
     }
     comm.barrier()?;
-    let is_shared = marker_path.exists();
+    // Rank 0 cannot fetch from itself. If the directory has just been deleted, writing the checkpoint fails.
+    let is_shared = comm.rank() == 0 || marker_path.exists();
     let entries = files_to_write.iter().map(|(name, contents)| contents.entry(name));
     let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| entries.collect::<Result<_>>()).transpose()?;
     let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
