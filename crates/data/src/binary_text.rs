@@ -3,6 +3,7 @@
 //! Unless a value looks like a string, its control characters, invalid bytes and outer spaces become `\xNN`, so that
 //! distinct keys stay distinct when their text is trimmed. The Python package uses the same form for `bytes`.
 
+use crate::tsv::is_unprintable;
 use std::fmt::Write;
 
 /// The length up to which a value may be an integer, whose bytes can all be printable.
@@ -10,7 +11,6 @@ const MAX_INTEGER_BYTES: usize = 8;
 
 /// Appends the text form of `value`.
 pub(crate) fn push(text: &mut String, value: &[u8]) {
-    let is_unprintable = |character: char| character.is_control() && !matches!(character, '\t' | '\n' | '\r');
     if let Ok(string) = std::str::from_utf8(value)
         && string.len() > MAX_INTEGER_BYTES
         && !string.contains(is_unprintable)

@@ -39,7 +39,7 @@ pub fn is_altered_in_table(text: &str) -> bool {
     text.contains(is_unprintable) || is_formula(text)
 }
 
-fn is_unprintable(character: char) -> bool {
+pub(crate) fn is_unprintable(character: char) -> bool {
     character.is_control() && !matches!(character, '\t' | '\n' | '\r')
 }
 

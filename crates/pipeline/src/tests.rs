@@ -244,7 +244,8 @@ impl Simulation {
             (self.checkpoint, self.flushed_events) = (committed, self.events.len());
         }
         if self.node.leader.is_finished() {
-            self.flushed_events = self.events.len(); // As in the driver, before the workers are told.
+            // The driver flushes the ledger before it stops the workers.
+            self.flushed_events = self.events.len();
         }
     }
 
