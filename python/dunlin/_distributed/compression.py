@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from .._parallel.clipping import watch_clipping
 from .._parallel.error_feedback import ErrorFeedback, can_quantize, mark_as_averaged
 from .._parallel.gradients import magnitude
 from .._parallel.group import Header
@@ -35,6 +36,8 @@ class Compression:
             self._feedback[parameter] = ErrorFeedback()
             if parameter.requires_grad:
                 self._watch(parameter)
+        if job.settings.compression == "top":
+            watch_clipping()
 
     def before_step(self, parameters: Iterable[Tensor]) -> None:
         """Prepare an optimizer step for `parameters`, which may belong to other models."""

@@ -18,6 +18,7 @@ The modules, in import order:
 - `state`: copies a replica's state to another process
 - `buffer_sync`: copies the buffers that differ
 - `hooks`: observes backward passes and optimizer steps
+- `clipping`: detects gradient clipping
 - `gradients`: averages gradients
 - `overlap`: averages gradients during the backward pass
 - `consistency`: detects workers that are out of step or have diverged

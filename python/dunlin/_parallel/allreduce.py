@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from .._torch_state import dumps, loads
 from . import buffer_sync, consistency, gradients, state
+from .clipping import watch_clipping
 from .error_feedback import can_quantize
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
@@ -65,6 +66,8 @@ class AllReduce(Strategy):
         self._is_admission_due = False
         #: On a late joiner: whether its own schedulers have set other hyperparameters than the leader's.
         self._is_schedule_behind = False
+        if options.transfer == "top":
+            watch_clipping()
 
     @property
     def size(self) -> int:

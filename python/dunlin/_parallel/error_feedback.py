@@ -2,13 +2,15 @@
 
 A GAN's generator pass also gives the discriminator a gradient, which ``zero_grad()`` removes. Its unsent part must
 not train the model later. But a script may also copy a gradient before it clears it, and then needs all of it. These
-cases look alike, so ``top``, which leaves most of a gradient unsent, is turned off if either is frequent.
+cases look alike, so ``top``, which leaves most of a gradient unsent, is turned off if either is frequent. It is also
+turned off if the script clips gradients; see `clipping`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from math import copysign
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -24,6 +26,9 @@ _MIN_DISCARDS, _MIN_DISCARD_RATE = 4, 0.02
 class ErrorFeedback:
     """The quantization error of one parameter's gradients."""
 
+    #: The number of times that this process has clipped gradients.
+    _clippings: ClassVar[int] = 0
+
     def __init__(self) -> None:
         #: The error to add to the next gradient.
         self.residual: NDArray[np.float32] | None = None
@@ -31,6 +36,17 @@ class ErrorFeedback:
         self._steps = self._discards = 0
         #: Whether the script has frequently discarded a gradient.
         self.is_unreliable = False
+        self._earlier_clippings = self._clippings
+
+    @classmethod
+    def record_clipping(cls) -> None:
+        """Note that the script has clipped gradients, which may be those of any parameter."""
+        cls._clippings += 1
+
+    @property
+    def is_clipped(self) -> bool:
+        """Whether the script has clipped gradients since this object was created."""
+        return self._clippings > self._earlier_clippings
 
     def undo_if_discarded(self, gradient: Tensor | None) -> None:
         """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
@@ -56,15 +72,26 @@ class ErrorFeedback:
 
 def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback]) -> bool:
     """Return whether the gradients with this `feedback` may be sent in the format `transfer`. Warn if they may not."""
-    if transfer != "top" or not any(each.is_unreliable for each in feedback):
+    if transfer != "top":
         return transfer != "f32"
-    group.warn_once(
-        "discarded gradients",
-        "the script clears averaged gradients before an optimizer step uses them, as a GAN does. The compression 'top' "
-        "cannot correct its errors then, so these passes are sent uncompressed. Use 'int8', or freeze the parameters "
-        "whose gradients a pass does not need",
-    )
-    return False
+    for each in feedback:
+        if each.is_clipped:
+            group.warn_once(
+                "clipped gradients",
+                "the script clips gradients. The compression 'top' delivers them in bursts, which clipping would cut "
+                "off, so they are sent uncompressed from now on. Use 'int8', or turn clipping off (max_grad_norm=0 in "
+                "Hugging Face's Trainer)",
+            )
+            return False
+        if each.is_unreliable:
+            group.warn_once(
+                "discarded gradients",
+                "the script clears averaged gradients before an optimizer step uses them, as a GAN does. The "
+                "compression 'top' cannot correct its errors then, so these passes are sent uncompressed. Use 'int8', "
+                "or freeze the parameters whose gradients a pass does not need",
+            )
+            return False
+    return True
 
 
 def mark_as_averaged(values: NDArray[np.float32]) -> None:

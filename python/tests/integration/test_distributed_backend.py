@@ -34,6 +34,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import clip_grad_value_ as clip_values
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, Dataset
 
@@ -652,6 +653,59 @@ def test_top_compression_applies_exactly_the_gradients_that_the_script_uses(uses
         assert results[script] == (pytest.approx(-0.9, abs=0.1), 0), script  # The rest is still unsent.
     assert results["GAN"] == (pytest.approx(-1, abs=0.02), 1)
     assert results["gradient surgery"][0] == pytest.approx(-1, abs=0.02)
+
+
+def train_with_changed_gradients(uses_join, scripts):
+    """Return the weights and the warnings of each script. The true gradient has 100 values of 1, and so the norm 10."""
+    results = {}
+    for script in scripts:
+        model, steps = nn.Sequential(nn.Linear(100, 1, bias=False)), 30
+        weight = nn.init.zeros_(model[0].weight)
+        optimizer = (torch.optim.AdamW if "AdamW" in script else torch.optim.SGD)([weight], lr=1 / steps)
+        forward = model if uses_join else DistributedDataParallel(model)
+        flock = dunlin.join(model, optimizer, transfer="top") if uses_join else None
+        scaler = torch.amp.GradScaler("cpu", enabled="GradScaler" in script)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for step in range(steps):
+                optimizer.zero_grad()
+                factor = 1e4 if "outlier" in script and step == 10 else 4 if script == "scaled" else 1
+                scaler.scale(factor * forward(torch.ones(100))).backward()
+                scaler.unscale_(optimizer)
+                if script == "scaled":
+                    weight.grad /= factor
+                elif script == "measured":
+                    nn.utils.clip_grad_norm_(weight, torch.inf)
+                elif script == "by value":
+                    clip_values(weight, clip_value=2)
+                elif "by norm" in script and not ("rank 0" in script and launcher_rank()):
+                    nn.utils.clip_grad_norm_(model.parameters(), 5 if "always" in script else 11)
+                scaler.step(optimizer)
+                scaler.update()
+        results[script] = weight.detach(), [str(warning.message) for warning in caught]
+        if flock is not None:
+            flock.leave()
+    return results
+
+
+@pytest.mark.parametrize("uses_join", [False, True])
+def test_top_compression_is_turned_off_by_clipping_but_not_by_scaling(uses_join):
+    variants = "", " always", " with an outlier", " with AdamW", " with GradScaler", " on rank 0"
+    clipping, scaling = ["by value", *(f"by norm{each}" for each in variants)], ["scaled", "GradScaler", "measured"]
+    in_backend = () if uses_join else (in_group, Settings(compression="top"))
+    results, other = launch(*in_backend, train_with_changed_gradients, uses_join, [*clipping, "plain", *scaling])
+    assert_identical([[weight for weight, _ in each.values()] for each in (results, other)])
+    for script, (expected, _) in launch(in_group, None, train_with_changed_gradients, False, clipping)[0].items():
+        weight, messages = results[script]
+        # Each group warns once, and the backend has one group for all scripts.
+        assert ["clips gradients" in message for message in messages] == [True] * (uses_join or script == clipping[0])
+        # Most of the first of the 30 gradients is never sent. AdamW's moments take some steps to make up for that.
+        torch.testing.assert_close(weight, expected, rtol=0.1 if "AdamW" in script else 0.04, atol=0)
+    plain, _ = results["plain"]
+    assert (plain == 0).any()  # Clipping in an earlier run has not turned compression off.
+    for script in scaling:
+        assert_identical([results[script][0], plain])
+        assert not results[script][1]
 
 
 def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
