@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from .._parallel import outer_momentum
 from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
-from .._parallel.replica import is_sharded, optimized_parameters
+from .._parallel.replica import is_sharded
 from .._parallel.session import Session
 from .checkpoint import CHECKPOINT_MODULE, CheckpointGather
 from .compression import Compression
@@ -194,7 +194,7 @@ class Backend:
         job.check()
         job.is_stepping = True
         for compression in self._compressions:
-            compression.before_step(optimized_parameters(optimizer))
+            compression.before_step(optimizer)
         while self._new_models:  # Further broadcasts would make the ranks wait for each other in every step.
             ddp = self._new_models.pop()
             setattr(ddp, _buffer_option(ddp), False)
@@ -207,7 +207,7 @@ class Backend:
             return
         job.training.count_step()
         for compression in self._compressions:
-            compression.after_step(optimized_parameters(optimizer))
+            compression.after_step(optimizer)
         if self._local_sgd is None:
             job.training.count_contributions(job.group.participants)
         else:

@@ -11,12 +11,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .._parallel.clipping import watch_clipping
-from .._parallel.error_feedback import ErrorFeedback, can_quantize, mark_as_averaged
+from .._parallel.error_feedback import ErrorFeedback, can_quantize, check_optimizer, mark_as_averaged
 from .._parallel.gradients import magnitude
 from .._parallel.group import Header
+from .._parallel.replica import optimized_parameters
 from .job import Job
 from .process_group import ElasticProcessGroup
 
@@ -39,15 +41,18 @@ class Compression:
         if job.settings.compression == "top":
             watch_clipping()
 
-    def before_step(self, parameters: Iterable[Tensor]) -> None:
-        """Prepare an optimizer step for `parameters`, which may belong to other models."""
-        for parameter in filter(self._feedback.__contains__, parameters):
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Prepare a step of `optimizer`, which may belong to other models."""
+        for parameter in self._parameters_of(optimizer):
             self._feedback[parameter].undo_if_discarded(parameter.grad)
 
-    def after_step(self, parameters: Iterable[Tensor]) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         """Finish that step."""
-        for parameter in filter(self._feedback.__contains__, parameters):
-            self._feedback[parameter].record_step()
+        feedback = [self._feedback[parameter] for parameter in self._parameters_of(optimizer)]
+        for each in feedback:
+            each.record_step()
+        if feedback and self._job.settings.compression == "top":
+            check_optimizer(self._job.group, optimizer, feedback)
 
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the mean of the gradients in `bucket` over the surviving ranks."""
@@ -97,6 +102,9 @@ class Compression:
             for index, residual in residuals.items():
                 feedback[index].residual = residual
         return gradients.copy_(mean)
+
+    def _parameters_of(self, optimizer: Optimizer) -> Iterable[Tensor]:
+        return filter(self._feedback.__contains__, optimized_parameters(optimizer))
 
     def _watch(self, parameter: Tensor) -> None:
         """Look at the gradient of `parameter` before a backward pass adds to it."""

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import buffer_sync, consistency, gradients, state
 from .clipping import watch_clipping
-from .error_feedback import can_quantize
+from .error_feedback import can_quantize, check_optimizer
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap, can_send_early
@@ -185,6 +185,8 @@ class AllReduce(Strategy):
         for slot in self.replica.slots_of(optimizer):
             slot.is_averaged, slot.autograd_result = False, None
             slot.feedback.record_step()
+        if self.options.transfer == "top":
+            check_optimizer(self.group, optimizer, (slot.feedback for slot in self.replica.slots_of(optimizer)))
         if self.steps >= self._next_check:
             self._compute_checksums()
 

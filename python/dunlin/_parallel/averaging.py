@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
@@ -145,6 +145,7 @@ class Averaging(Strategy):
         self._weight_copies.after_step(optimizer)
         if self.options.is_diloco and not self.steps:
             self._broadcast_outer_momentum()
+            self._check_inner_momentum(optimizer)
         self._loads.after_step(self._views, self.steps)
         self._read_parameters()
         tensors = [(slot.parameter.numel(), self._loads.steps_since_load(slot, self.steps + 1)) for slot in self._views]
@@ -316,6 +317,16 @@ class Averaging(Strategy):
                 f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
                 f"DiLoCo, which therefore starts from zero. {self._MOMENTUM_ADVICE}; torch.distributed.checkpoint "
                 "drops the momentum",
+            )
+
+    def _check_inner_momentum(self, optimizer: Optimizer) -> None:
+        """Warn if the default outer momentum of DiLoCo, which suits AdamW, adds to that of SGD."""
+        has_momentum = isinstance(optimizer, SGD) and any(group["momentum"] for group in optimizer.param_groups)
+        if has_momentum and "momentum=" not in self.options.strategy:
+            self.group.warn_once(
+                "inner momentum",
+                "the default outer momentum of DiLoCo suits AdamW, and can overshoot if SGD has momentum too. Use the "
+                f"strategy '{self.options.strategy},momentum=0.5' or 'local:{self.options.interval}'",
             )
 
     def _broadcast_outer_momentum(self) -> None:

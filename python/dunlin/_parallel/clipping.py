@@ -21,7 +21,6 @@ from typing import Any
 import torch
 
 from .error_feedback import ErrorFeedback
-from .hooks import eager
 
 #: The functions of ``torch.nn.utils`` that clip, each with the name of its second argument, the threshold.
 _FUNCTIONS = {"clip_grad_norm_": "max_norm", "clip_grads_with_norm_": "max_norm", "clip_grad_value_": "clip_value"}
@@ -44,17 +43,14 @@ def watch_clipping() -> None:
 
 
 def _wrap(clip: Callable[..., Any], threshold: str) -> Callable[..., Any]:
-    record = eager(_record)
-
     @wraps(clip)
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         result = clip(*args, **kwargs)
-        record(args[1] if len(args) > 1 else kwargs[threshold])
+        limit = args[1] if len(args) > 1 else kwargs[threshold]
+        # An infinite threshold only measures the norm, as Trainer does for its log. Reading a tensor would break the
+        # graph of `torch.compile`.
+        if isinstance(limit, torch.Tensor) or float(limit) < inf:
+            ErrorFeedback.record_clipping()
         return result
 
     return wrapped
-
-
-def _record(threshold: float) -> None:
-    if float(threshold) < inf:  # An infinite threshold only measures the norm, as Trainer does for its log.
-        ErrorFeedback.record_clipping()

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim import SGD, Optimizer
 
 from .group import Group
 
@@ -23,11 +24,17 @@ from .group import Group
 _MIN_DISCARDS, _MIN_DISCARD_RATE = 4, 0.02
 
 
+class _Flag:
+    """A shared boolean. ``torch.compile`` can trace its assignment, whereas a counter would cause recompilations."""
+
+    is_set = False
+
+
 class ErrorFeedback:
     """The quantization error of one parameter's gradients."""
 
-    #: The number of times that this process has clipped gradients.
-    _clippings: ClassVar[int] = 0
+    #: The flag that the next clipping sets. All objects that were created since the previous one share it.
+    _next_clipping: ClassVar[_Flag] = _Flag()
 
     def __init__(self) -> None:
         #: The error to add to the next gradient.
@@ -36,17 +43,19 @@ class ErrorFeedback:
         self._steps = self._discards = 0
         #: Whether the script has frequently discarded a gradient.
         self.is_unreliable = False
-        self._earlier_clippings = self._clippings
+        if ErrorFeedback._next_clipping.is_set:
+            ErrorFeedback._next_clipping = _Flag()
+        self._clipping = ErrorFeedback._next_clipping
 
     @classmethod
     def record_clipping(cls) -> None:
         """Note that the script has clipped gradients, which may be those of any parameter."""
-        cls._clippings += 1
+        cls._next_clipping.is_set = True
 
     @property
     def is_clipped(self) -> bool:
         """Whether the script has clipped gradients since this object was created."""
-        return self._clippings > self._earlier_clippings
+        return self._clipping.is_set
 
     def undo_if_discarded(self, gradient: Tensor | None) -> None:
         """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
@@ -92,6 +101,17 @@ def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback])
             )
             return False
     return True
+
+
+def check_optimizer(group: Group, optimizer: Optimizer, feedback: Iterable[ErrorFeedback]) -> None:
+    """Warn if `optimizer` may apply only a part of the bursts in which ``top`` delivers the gradients."""
+    if not isinstance(optimizer, SGD) and not any(each.is_clipped or each.is_unreliable for each in feedback):
+        group.warn_once(
+            "optimizer with top",
+            f"the compression 'top' is designed for SGD, but the optimizer is {type(optimizer).__name__}. Optimizers "
+            "that normalize their updates apply only a part of the delayed gradients, so the model may be worse. "
+            "Compare with 'int8'",
+        )
 
 
 def mark_as_averaged(values: NDArray[np.float32]) -> None:

@@ -658,6 +658,7 @@ def test_top_compression_applies_exactly_the_gradients_that_the_script_uses(uses
 def train_with_changed_gradients(uses_join, scripts):
     """Return the weights and the warnings of each script. The true gradient has 100 values of 1, and so the norm 10."""
     results = {}
+    compiled_clipping = torch.compile(lambda *args: nn.utils.clip_grad_norm_(*args), fullgraph=True, backend="eager")
     for script in scripts:
         model, steps = nn.Sequential(nn.Linear(100, 1, bias=False)), 30
         weight = nn.init.zeros_(model[0].weight)
@@ -676,6 +677,8 @@ def train_with_changed_gradients(uses_join, scripts):
                     weight.grad /= factor
                 elif script == "measured":
                     nn.utils.clip_grad_norm_(weight, torch.inf)
+                elif script == "compiled":
+                    compiled_clipping(weight, 11.0)
                 elif script == "by value":
                     clip_values(weight, clip_value=2)
                 elif "by norm" in script and not ("rank 0" in script and launcher_rank()):
@@ -691,7 +694,8 @@ def train_with_changed_gradients(uses_join, scripts):
 @pytest.mark.parametrize("uses_join", [False, True])
 def test_top_compression_is_turned_off_by_clipping_but_not_by_scaling(uses_join):
     variants = "", " always", " with an outlier", " with AdamW", " with GradScaler", " on rank 0"
-    clipping, scaling = ["by value", *(f"by norm{each}" for each in variants)], ["scaled", "GradScaler", "measured"]
+    clipping = ["by value", "compiled", *(f"by norm{each}" for each in variants)]
+    scaling = ["scaled", "GradScaler", "measured"]
     in_backend = () if uses_join else (in_group, Settings(compression="top"))
     results, other = launch(*in_backend, train_with_changed_gradients, uses_join, [*clipping, "plain", *scaling])
     assert_identical([[weight for weight, _ in each.values()] for each in (results, other)])
@@ -706,6 +710,37 @@ def test_top_compression_is_turned_off_by_clipping_but_not_by_scaling(uses_join)
     for script in scaling:
         assert_identical([results[script][0], plain])
         assert not results[script][1]
+
+
+def warnings_of_optimizer(join_options, make_optimizer):
+    model = nn.Linear(8, 1)
+    optimizer = make_optimizer(model.parameters())
+    forward = model if join_options else DistributedDataParallel(model)
+    flock = join_options and dunlin.join(model, optimizer, **join_options)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            optimizer.zero_grad()
+            forward(torch.ones(8)).backward()
+            optimizer.step()
+    if flock:
+        flock.leave()
+    return [str(warning.message) for warning in caught]
+
+
+@pytest.mark.parametrize(
+    ("settings", "join_options", "optimizer", "expected"),
+    [
+        (Settings(compression="top"), None, torch.optim.Adadelta, ["the optimizer is Adadelta"]),
+        (None, {"transfer": "top"}, torch.optim.Adadelta, ["the optimizer is Adadelta"]),
+        (Settings(strategy="diloco:2"), None, partial(torch.optim.SGD, momentum=0.9), ["'diloco:2,momentum=0.5'"]),
+        (None, {"strategy": "diloco:2,momentum=0.5"}, partial(torch.optim.SGD, momentum=0.9), []),
+    ],
+)
+def test_an_optimizer_that_suits_the_strategy_poorly_gives_a_warning(settings, join_options, optimizer, expected):
+    in_backend = (in_group, settings) if settings else ()
+    messages, _ = launch(*in_backend, warnings_of_optimizer, join_options, optimizer)
+    assert all(text in message for text, message in zip(expected, messages, strict=True))
 
 
 def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
