@@ -139,7 +139,8 @@ def train(
         A scheduler of `optimizer`, which advances once per step. Alternatively, a function that returns the learning
         rate multiplier for a zero-based step, as in `LambdaLR`; it must depend only on its argument.
     clip
-        The maximum norm of the global gradient, as in `clip_grad_norm_`.
+        The maximum norm of the global gradient, as in `clip_grad_norm_(model.parameters(), clip)`. It includes the
+        trainable parameters that the optimizer lacks.
     autocast
         `torch.bfloat16` runs the model and the loss under `torch.autocast`.
     split
@@ -382,6 +383,8 @@ def train(
         local_state_check.finish()
         if completed is not None and (completed >= total or hooks.has_stopped_early):
             leader.check_trained_model(completed)
+            if hooks.has_stopped_early:
+                validate.finish_early(completed)
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)

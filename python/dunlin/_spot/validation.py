@@ -79,6 +79,14 @@ class Validation:
         if not has_weights:
             warnings.warn(f"skipped the validation after step {step}, because its checkpoint failed", stacklevel=1)
             return None
+        return self._record(step)
+
+    def finish_early(self, step: int) -> None:
+        """Validates the final weights of a run that a callback has stopped."""
+        if self.interval is not None and step not in self.losses:
+            self._record(step)
+
+    def _record(self, step: int) -> float:
         self.losses[step] = self._dataset_loss()
         self._hooks.log(f"step {step} · validation loss {self.losses[step]:.4f}")
         return self.losses[step]

@@ -451,6 +451,14 @@ def test_a_callback_can_stop_training():
     assert len(task.train(epochs=5, callbacks=[lambda progress: progress.step == 2])) == 3
 
 
+def test_a_stopped_run_validates_its_final_weights():
+    task = classifier()
+    inputs, targets = task.data.tensors
+    settings = {"validation": task.data, "callbacks": [lambda _: True], "global_batch": 4}
+    result = spot.train(list(task.model), task.loss, task.data, **settings)
+    assert result.validation_losses == pytest.approx({2: task.loss(task.model(inputs), targets).item()})
+
+
 def test_a_list_of_layers_takes_collate_and_validation():
     task = classifier()
     inputs, targets = task.data.tensors
