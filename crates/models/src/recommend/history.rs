@@ -134,9 +134,12 @@ fn read_history(
         if !sources.insert(source) {
             continue;
         }
-        let ratings = read(source, options, schema, template).map_err(|error| {
-            Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
-        })?;
+        let read_training_data = |files: &str, template: &Data| {
+            read(files, options, schema, template).map_err(|error| {
+                Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
+            })
+        };
+        let ratings = read_training_data(source, template)?;
         let actual = checksum(&ratings, &hasher)?;
         let readers = generations.iter().filter(|generation| generation.source == *source);
         let mut changed: Vec<_> =
@@ -146,15 +149,13 @@ fn read_history(
         }
         // New files, such as another day in every partition, are adjacent only in the order of their age.
         let by_age = std::iter::once_with(|| oldest_first(source)).flatten();
-        let mut orders = std::iter::once(source.clone()).chain(by_age);
+        let mut file_orders = std::iter::once(source.clone()).chain(by_age);
         while !changed.is_empty() {
+            let files = file_orders.next().ok_or_else(|| changed_error(source, ALLOWED_CHANGES))?;
             // With a template that has no blocks, the ratings stay in file order.
-            let in_order = orders
-                .next()
-                .and_then(|files| read(&files, options, schema, &saved.training_metadata()).ok());
-            let in_order = in_order.ok_or_else(|| changed_error(source, ALLOWED_CHANGES))?;
+            let ordered_ratings = read_training_data(&files, &saved.training_metadata())?;
             for original in std::mem::take(&mut changed) {
-                if !is_one_insertion(&in_order, &hasher, original, actual)? {
+                if !is_one_insertion(&ordered_ratings, &hasher, original, actual)? {
                     changed.push(original);
                 }
             }
