@@ -9,7 +9,7 @@ use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
 use dunlin_store::Store;
 use std::fs::File;
 use std::hash::Hasher;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
@@ -29,21 +29,46 @@ impl StoredLayer {
     }
 
     /// Passes the size of the layer and each of its parts to `visit`. They are valid only if this succeeds.
-    pub(super) fn scan(&self, mut visit: impl FnMut(usize, &[u8]) -> Result<()>) -> ReadResult<()> {
-        let (store, name) = (Store::open(&self.directory)?, layer_file(self.layer));
-        let (size, mut reader) = (store.size(&name)?.zip(store.reader(&name)?))
-            .ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))?;
+    pub(super) fn scan(&self, visit: impl FnMut(usize, &[u8]) -> Result<()>) -> ReadResult<()> {
+        self.scan_store(&Store::open(&self.directory)?, visit)
+    }
+
+    fn scan_store(&self, store: &Store, visit: impl FnMut(usize, &[u8]) -> Result<()>) -> ReadResult<()> {
+        let name = layer_file(self.layer);
+        let (size, reader) = store.size(&name)?.zip(store.reader(&name)?).ok_or_else(|| self.missing())?;
+        self.scan_reader(reader, size, visit)
+    }
+
+    fn scan_reader(
+        &self,
+        mut reader: impl Read,
+        size: u64,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> ReadResult<()> {
+        let name = layer_file(self.layer);
         if size > MAX_LAYER_BYTES {
             return Err(ReadError::Damaged(format!("{name} is too large ({size} bytes)")));
         }
         let (mut checksum, mut part) = (manifest::Checksum::new(), Vec::new());
         for start in (0..size as usize).step_by(PART_BYTES) {
             part.resize(PART_BYTES.min(size as usize - start), 0);
-            reader.read_exact(&mut part).map_err(Error::io(format!("cannot read {store}/{name}")))?;
+            reader.read_exact(&mut part).map_err(|error| self.read_error(error))?;
             checksum.write(&part);
             visit(size as usize, &part)?;
         }
         manifest::compare(&name, self.checksum.as_deref(), checksum.finish()).map_err(ReadError::Damaged)
+    }
+
+    fn missing(&self) -> ReadError {
+        ReadError::Damaged(format!("{} is missing", layer_file(self.layer)))
+    }
+
+    fn read_error(&self, error: io::Error) -> ReadError {
+        if error.kind() == io::ErrorKind::NotFound {
+            return self.missing();
+        }
+        let path = self.directory.join(layer_file(self.layer));
+        Error::io(format!("cannot read {}", path.display()))(error).into()
     }
 
     /// Reads the layer into memory.
@@ -59,16 +84,21 @@ impl StoredLayer {
     /// Opens the layer without holding it in memory. If it is in a bucket, it is copied to a temporary file. An error of
     /// `on_part` stops it.
     pub(super) fn open(&self, on_part: impl Fn() -> Result<()>) -> ReadResult<LayerFile> {
-        let is_in_bucket = Store::open(&self.directory)?.local_dir().is_none();
-        let (mut copy, mut size) = (is_in_bucket.then(temporary_file).transpose()?, 0);
-        self.scan(|_, part| {
+        let store = Store::open(&self.directory)?;
+        if let Some(directory) = store.local_dir() {
+            let file =
+                File::open(directory.join(layer_file(self.layer))).map_err(|error| self.read_error(error))?;
+            let size = file.metadata().map_err(|error| self.read_error(error))?.len();
+            self.scan_reader(&file, size, |_, _| on_part())?;
+            return Ok(LayerFile { file, size: size as usize });
+        }
+        let mut copy = LayerFile { file: temporary_file()?, size: 0 };
+        self.scan_store(&store, |size, part| {
             on_part()?;
-            size += part.len();
-            copy.as_mut().map_or(Ok(()), |file| write_temporary(file, part))
+            copy.size = size;
+            write_temporary(&mut copy.file, part)
         })?;
-        let path = self.directory.join(layer_file(self.layer));
-        let original = || File::open(&path).map_err(Error::io(format!("cannot read {}", path.display())));
-        Ok(LayerFile { file: copy.map_or_else(original, Ok)?, size })
+        Ok(copy)
     }
 }
 
