@@ -45,6 +45,18 @@ def test_one_hot_columns_with_unscaled_ones(model, classes, lane_counts):
         np.testing.assert_allclose(run.predict(X), reference.predict_proba(X), atol=0.01)
 
 
+@pytest.mark.filterwarnings("ignore:.*converge")
+@pytest.mark.parametrize("model", ["logistic", "softmax", "svm"])
+def test_rare_words_without_a_penalty_do_not_stall_plbfgs(model):
+    rng = np.random.default_rng(0)
+    rows = np.repeat(np.arange(1500), np.minimum(3 * rng.zipf(1.6, 1500), 600))
+    X = sp.csr_matrix((np.ones(len(rows)), (rows, rng.zipf(1.2, len(rows)) % 5000)), (1500, 5000))
+    y = rng.random(1500) < 0.1
+    reference = make_pipeline(StandardScaler(with_mean=False), LogisticRegression(C=1e9, max_iter=30)).fit(X, y)
+    run = dunlin.train(model, (X, y), epochs=30, set={"solver": "plbfgs", "c": 1e9, "standardise": True})
+    assert run.metrics["train_accuracy"] > reference.score(X, y) - 0.01
+
+
 def test_squared_hinge_with_a_penalized_intercept():
     X, y = wide_table(classes=3, scale=100)
     reference = LinearSVC(dual=False, tol=1e-12, max_iter=10000).fit(X, y)

@@ -43,7 +43,8 @@ impl Plbfgs {
             multipliers.resize(classes.len() * self.outputs, 0.0);
         }
         let (state, total) = (State::load(params), PassSums::default());
-        let losses = RowLosses { loss: self.objective.loss, state, multipliers, total };
+        let added_curvature = self.added_curvature(&state, params);
+        let losses = RowLosses { loss: self.objective.loss, state, added_curvature, multipliers, total };
         let PassSums { loss, errors } =
             run_at(self.isa, Pass { solver: self, rows, classes, params, losses });
         sums.add("rows", classes.len() as f64);
@@ -66,6 +67,8 @@ pub(super) struct PassSums {
 pub(super) struct RowLosses<'a> {
     loss: Loss,
     state: State,
+    /// See [`Plbfgs::added_curvature`].
+    added_curvature: f64,
     multipliers: &'a mut [f32],
     pub(super) total: PassSums,
 }
@@ -97,7 +100,7 @@ impl RowLosses<'_> {
             };
             self.accumulate(c, [loss; 3]);
             for (slope, curvature) in scores.iter_mut().zip(curvatures) {
-                *curvature = c * CrossEntropy::curvature(*slope);
+                *curvature = c * (CrossEntropy::curvature(*slope) + self.added_curvature);
                 *slope *= c;
             }
             return;
@@ -105,7 +108,8 @@ impl RowLosses<'_> {
         for (output, (score, curvature)) in scores.iter_mut().zip(curvatures).enumerate() {
             let sign = if output == positive_column(class, outputs) { 1.0 } else { -1.0 };
             let (slope, second_derivative) = self.add_margin(row * outputs + output, c, 1.0 - sign * *score);
-            (*score, *curvature) = (-c * sign * slope, c * second_derivative.max(MIN_CURVATURE));
+            (*score, *curvature) =
+                (-c * sign * slope, c * (second_derivative.max(MIN_CURVATURE) + self.added_curvature));
         }
     }
 

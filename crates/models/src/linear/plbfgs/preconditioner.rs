@@ -17,6 +17,9 @@ use dunlin::Params;
 /// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S
 /// positive definite.
 pub(crate) const RIDGE: f64 = 1e-12;
+/// The result of [`Plbfgs::added_curvature`], relative to the mean at the previous refresh. Larger values are faster
+/// on separable text, and slower with a strong penalty.
+const ADDED_CURVATURE: f64 = 0.05;
 
 impl Plbfgs {
     /// Centers the curvature sums of this epoch and stores them for the following steps.
@@ -48,6 +51,19 @@ impl Plbfgs {
     /// Returns Σ h of an output at the last refresh.
     pub(super) fn total_curvature(&self, params: &Params, output: usize) -> f64 {
         params.table::<f64>(DENSE_BLOCK).row(self.outputs + output)[row_start(self.dense_block_size)]
+    }
+
+    /// Returns the amount by which the next refresh raises the second derivative of every row's loss.
+    ///
+    /// The diagonal part of S ignores that a row's rare features change together. Steps then saturate such rows, whose
+    /// curvature vanishes, so that with a weak penalty the next directions are too long by many orders of magnitude. A dense
+    /// block of all features has no such error, and gives faster steps with the exact curvature.
+    pub(super) fn added_curvature(&self, state: &State, params: &Params) -> f64 {
+        if self.dense_block_size == self.penalized_inputs {
+            return 0.0;
+        }
+        let total: f64 = (0..self.outputs).map(|output| self.total_curvature(params, output)).sum();
+        ADDED_CURVATURE * total / (self.objective.c * state.total_weight * self.outputs as f64)
     }
 
     fn dense_block_features(&self, params: &Params) -> Vec<usize> {
