@@ -77,6 +77,8 @@ pub struct Mf {
     items: usize,
     rating_count: usize,
     mean: f32,
+    /// See [`Options::min_first_factor`].
+    min_first_factor: Option<f32>,
     range: (f32, f32),
     /// The rating scale s.
     unit: f32,
@@ -244,6 +246,7 @@ impl Build<Mf> for Options {
             items: shape.columns,
             rating_count: shape.samples,
             mean: self.mean(shape),
+            min_first_factor: self.min_first_factor(shape),
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             scale_warning: config.scale_warning(shape),
@@ -273,7 +276,7 @@ impl Algorithm for Mf {
 
     /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
-        self.first_epoch = Self::ABOUT.epochs;
+        (self.first_epoch, self.min_first_factor) = (Self::ABOUT.epochs, None);
         Ok(vec![start.copy_rows(USERS), start.copy_rows(ITEMS)])
     }
 
@@ -366,8 +369,7 @@ impl Algorithm for Mf {
                         .into(),
                 ));
             }
-            let (mut sums, total_column) = (params.table_mut::<f32>(ITEM_SUMS), self.layout().width());
-            ratings.items.iter().for_each(|item| sums.row_mut(*item as usize)[total_column] += 1.0);
+            self.als_begin(ratings, params);
         }
         Ok(local)
     }

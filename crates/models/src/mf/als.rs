@@ -263,6 +263,19 @@ impl Mf {
         [self.config.regularisation * f64::from(self.unit), self.config.regularisation]
     }
 
+    /// Counts the ratings of a cell's items, and completes their initialization.
+    pub(super) fn als_begin(&self, ratings: &Ratings, params: &mut Params) {
+        let [mut sums, mut items] = params.tables_mut::<f32, 2>([ITEM_SUMS, ITEMS]);
+        let total_column = self.layout().width();
+        for item in ratings.items.iter().map(|item| *item as usize) {
+            sums.row_mut(item)[total_column] += 1.0;
+            if let Some(min) = self.min_first_factor {
+                let factor = &mut items.row_mut(item)[0];
+                *factor = factor.max(min);
+            }
+        }
+    }
+
     /// Processes a cell for its users in even epochs, and for its items in odd ones.
     pub(super) fn als_step(&self, unit: &Unit, ratings: &Ratings, params: &mut Params, state: &mut AlsState) {
         let (table, ids) =

@@ -156,6 +156,12 @@ impl Options {
     pub(crate) fn mean(&self, shape: &Shape) -> f32 {
         if self.center { shape.mean_target as f32 } else { 0.0 }
     }
+
+    /// Returns the smallest initial value of an item's first factor under ALS, if the factors must represent the mean
+    /// rating. With random signs, parts of a sparse matrix settle on opposite signs, and take many epochs to agree.
+    pub(super) fn min_first_factor(&self, shape: &Shape) -> Option<f32> {
+        (!self.center && !self.config.bias).then(|| shape.mean_target.abs().sqrt() as f32)
+    }
 }
 
 impl Default for Options {

@@ -423,14 +423,40 @@ fn movielens_reaches_the_published_error() {
 
 /// Trains with `solver=als`.
 fn train_als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outcome {
-    let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
+    let options = Options { config: als_config(), ..Options::default() };
+    train_by_rotation(synthetic(90, 40, 12, 12, 3), &options, [workers, lanes], epochs)
+}
+
+fn als_config() -> Config {
+    Config { solver: Solver::Als, rank: 4, ..Config::default() }
+}
+
+fn train_by_rotation(
+    train: Data,
+    options: &Options,
+    [workers, lanes]: [usize; 2],
+    epochs: usize,
+) -> dunlin::run::event::Outcome {
+    let source = dunlin::train::Source::new(train, None);
     let strategy = dunlin::strategy::StrategySpec::Rotation;
     let run = crate::run("mf", "ratings").expect("known");
     let mut run = dunlin::run::Run { workers, lanes, strategy, ..run };
-    run.settings =
-        serde_json::to_value(Config { solver: Solver::Als, rank: 4, ..Config::default() }).unwrap();
+    run.settings = serde_json::to_value(options).unwrap();
     run.stop.epochs = epochs;
     crate::train(&dunlin::comm::Cluster::Threads(workers), &run, &source).expect("trained")
+}
+
+#[test]
+fn als_without_a_mean_converges_quickly_on_sparse_ratings() {
+    let config = Config { bias: false, regularisation: 0.3, ..als_config() };
+    let options = Options { config, center: false, ..Options::default() };
+    let objective = |cluster, epochs| {
+        train_by_rotation(synthetic(900, 400, 3, 12, 3), &options, cluster, epochs).metrics["train_objective"]
+    };
+    let (early, converged) = (objective([1, 1], 6), objective([1, 1], 100));
+    assert!(early < 1.05 * converged, "{early} against {converged}");
+    let distributed = objective([3, 3], 6);
+    assert!((distributed / early - 1.0).abs() < 1e-4, "{distributed} and {early}");
 }
 
 #[test]
@@ -457,8 +483,8 @@ fn als_is_reproducible_across_workers_and_requires_rotation() {
     // A single lane sums in a different order.
     let [one, three] = [&one_lane, &first].map(|outcome| outcome.metrics["train_objective"]);
     assert!((one / three - 1.0).abs() < 1e-4, "{one} and {three}");
-    let config = Config { solver: Solver::Als, rank: 4, ..Config::default() };
-    let error = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("rejected");
+    let error =
+        Serial::<Mf>::new(&als_config(), synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("rejected");
     assert!(error.to_string().contains("use --strategy rotation"), "{error}");
 }
 
