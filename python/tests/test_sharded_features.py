@@ -221,17 +221,25 @@ def test_implicit_matches_the_unsharded_solver(tmp_path, settings, options):
     assert found.metrics["test_ndcg"] > 0.1
 
 
-def test_implicit_items_solve_their_normal_equations(tmp_path):
+@pytest.mark.parametrize(("is_weighted", "is_sharded"), [(False, True), (True, True), (True, False)])
+def test_implicit_solves_its_normal_equations(tmp_path, is_weighted, is_sharded):
     train = write_interactions(tmp_path / "train.csv")
     settings = {"rank": 4, "regularisation": 0.5, "alpha": 2, "cg_steps": 8}
-    model = dunlin.train("implicit", train, set=settings, lanes=4, epochs=2)
+    settings.update(weighted_penalty=is_weighted, shard_features=is_sharded)
+    model = dunlin.train("implicit", train, set=settings, lanes=4, epochs=2, out=tmp_path / "run")
     P, Q = (model.table(table).astype(float) for table in ("users", "items"))
     matrix = counts().toarray()
     confidences, preferences = 1 + 2 * matrix, matrix > 0
+    user_penalties, item_penalties = (0.5 * preferences.sum(axis)[:, None] ** is_weighted for axis in (1, 0))
     errors = preferences - P @ Q.T
-    np.testing.assert_allclose((confidences * errors).T @ P, 0.5 * Q, atol=2e-3)
-    objective = (confidences * errors**2).sum() + 0.5 * ((P**2).sum() + (Q**2).sum())
+    np.testing.assert_allclose((confidences * errors).T @ P, item_penalties * Q, atol=2e-3)
+    objective = (confidences * errors**2).sum() + (user_penalties * P**2).sum() + (item_penalties * Q**2).sum()
     assert model.metrics["train_objective"] == pytest.approx(objective / ROWS, rel=1e-5)
+
+    (seen,) = matrix[0].nonzero()
+    user = np.linalg.solve(Q.T * confidences[0] @ Q + user_penalties[0] * np.eye(4), Q[seen].T @ confidences[0, seen])
+    best, scores = dunlin.Recommender.load(tmp_path / "run").recommend_for(seen, matrix[0, seen], n=3)
+    np.testing.assert_allclose(scores, Q[best] @ user, rtol=1e-3)
 
 
 @pytest.mark.filterwarnings("error")

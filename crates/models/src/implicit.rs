@@ -9,6 +9,8 @@
 //! Σ_{u,i} (1 + α c_ui) ([c_ui > 0] − p_u · q_i)² + λ (Σ |p_u|² + Σ |q_i|²)
 //! ```
 //!
+//! With `weighted_penalty`, each squared norm is multiplied by the number of pairs of its user or item, as in Spark MLlib.
+//!
 //! Each epoch updates the users with the items fixed, and then the items. A few conjugate-gradient steps
 //! solve the linear system of each user or item, starting from its previous factors (Takács, Pilászy and Tikk
 //! 2011). The Gram matrix of the fixed factors, G = Σ q qᵀ, accounts for the unobserved pairs and is shared
@@ -49,7 +51,7 @@ use rows::{CountLists, PaddedRows};
 use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
-pub(crate) use settings::Options;
+pub(crate) use settings::{Options, Penalty};
 use sharded::ShardedImplicit;
 use solve::{ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
 use std::borrow::Cow;
@@ -88,6 +90,8 @@ pub struct Implicit {
     has_explicit_steps: bool,
     /// Whether the table [`PAIR_COUNT`] exists.
     has_pair_count: bool,
+    /// See [`Options::weighted_penalty`].
+    is_penalty_weighted: bool,
     /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
     is_in_memory: bool,
     /// The solver that trains instead of `step` and `end_clock`, if the items are sharded.
@@ -122,13 +126,17 @@ impl Implicit {
         Plan { in_parts: true, ..Plan::new(tables) }
     }
 
-    /// Returns the weight λ of the L2 penalty.
-    pub(crate) fn penalty(&self, params: &Params) -> f32 {
+    /// Returns the weights of the L2 penalty.
+    pub(crate) fn penalty(&self, params: &Params) -> Penalty {
         self.penalty_for(self.pair_count(params))
     }
 
-    fn penalty_for(&self, pair_count: usize) -> f32 {
-        self.config.penalty(&self.shape, pair_count)
+    fn penalty_for(&self, pair_count: usize) -> Penalty {
+        let lambda = self.config.penalty(&self.shape, pair_count);
+        match self.is_penalty_weighted {
+            true => Penalty { per_row: 0.0, per_pair: lambda },
+            false => Penalty { per_row: lambda, per_pair: 0.0 },
+        }
     }
 
     fn pair_count(&self, params: &Params) -> usize {
@@ -204,7 +212,7 @@ impl Implicit {
         block: &Block,
         lists: &CountLists,
         (items, gram): (&PaddedRows, &PaddedRows),
-        (penalty, steps): (f32, usize),
+        (penalty, steps): (Penalty, usize),
         params: &mut Params,
     ) -> PaddedRows {
         let mut users = self.users_of(block, params);
@@ -233,8 +241,11 @@ impl Implicit {
         params: &Params,
         sums: &mut Sums,
     ) {
-        let users = &self.users_of(block, params);
-        sums.add("objective", simd::run(isa::level(), WeightedLoss { lists, users, items, gram }));
+        let (users, pair_penalty) = (&self.users_of(block, params), self.penalty(params).per_pair);
+        sums.add(
+            "objective",
+            simd::run(isa::level(), WeightedLoss { lists, users, items, gram, pair_penalty }),
+        );
         sums.add("squares", users.squared_norm());
     }
 
@@ -248,13 +259,22 @@ impl Implicit {
         users: &PaddedRows,
         params: &mut Params,
     ) {
+        let penalty = self.penalty(params);
         let mut sums = params.table_mut::<f32>(ITEM_SUMS);
         let out = |item: usize, partial_sums: &[f32]| {
             sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
         };
         simd::run(
             isa::level(),
-            PartialSums { lists, first: 0, unknowns: unknowns.rows_from(0), fixed: users, kind, out },
+            PartialSums {
+                lists,
+                first: 0,
+                unknowns: unknowns.rows_from(0),
+                fixed: users,
+                kind,
+                penalty,
+                out,
+            },
         );
     }
 }
@@ -284,6 +304,7 @@ impl Build<Implicit> for Options {
             has_explicit_steps: self.cg_steps > 0,
             is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
+            is_penalty_weighted: self.weighted_penalty,
             sharded: None,
         };
         if self.shard_features && sparse_sharding::suits(shape) {
@@ -456,7 +477,8 @@ impl Algorithm for Implicit {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let objective = train.get("objective") + f64::from(self.penalty(params)) * train.get("squares");
+        let objective =
+            train.get("objective") + f64::from(self.penalty(params).per_row) * train.get("squares");
         let mut metrics = vec![("train_objective", objective / self.users.max(1) as f64)];
         let names = ["test_precision", "test_recall", "test_ndcg", "test_map"];
         metrics.extend(

@@ -3,6 +3,7 @@
 mod history;
 mod streamed;
 
+use crate::implicit::Penalty;
 use crate::mf::als::{Layout, solve};
 use crate::ranking::{self, Factors, RowSource, ScoredItem, TopItems};
 use crate::{implicit, mf};
@@ -46,7 +47,7 @@ enum Objective {
     /// Squared rating errors, with these per-rating penalties on factors and biases.
     Explicit { penalties: [f64; 2] },
     /// Confidence-weighted errors over all pairs, with the confidence scale α and the L2 penalty λ.
-    Implicit { alpha: f64, penalty: f64 },
+    Implicit { alpha: f64, penalty: Penalty },
 }
 
 impl Recommender {
@@ -114,7 +115,7 @@ impl Scorer {
                 let options: implicit::Options = settings(saved)?;
                 let (model, _) =
                     options.build(&TrainingContext::single_lane(StrategyKind::AllReduce, shape))?;
-                let penalty = f64::from(model.penalty(&saved.params));
+                let penalty = model.penalty(&saved.params);
                 (options.config.rank, 0.0, Objective::Implicit { alpha: options.config.alpha, penalty })
             }
             other => {
@@ -172,7 +173,9 @@ impl Scorer {
             Objective::Implicit { alpha, penalty } => {
                 let mut counts: BTreeMap<u32, f32> = BTreeMap::new();
                 ratings.iter().for_each(|(item, count)| *counts.entry(*item).or_default() += count);
-                for (item, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
+                counts.retain(|_, count| *count > 0.0);
+                let penalty = f64::from(penalty.of_row(counts.len()));
+                for (item, count) in counts {
                     let weight = alpha as f32 * count;
                     add(&items.select(&[item])?.values, weight, 1.0 + weight);
                 }

@@ -68,7 +68,7 @@ deserialize_config!(
 
 deserialize_config!(implicit { rank: usize, alpha: f64, regularisation: f64, k: usize }, |key, _| matches!(
     key,
-    "density" | "cg_steps" | "shard_features"
+    "density" | "cg_steps" | "shard_features" | "weighted_penalty"
 ));
 
 deserialize_config!(kmeans { clusters: usize, batch: usize, start: kmeans::InitMethod }, |key, _| matches!(

@@ -39,6 +39,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "whether the lanes divide the items, if there are at least 10,000 and the data is sparse",
         )
         .before("false"),
+        setting(
+            "weighted_penalty",
+            "true or false",
+            "whether λ is multiplied by the number of pairs of each user and item, as in Spark MLlib",
+        )
+        .before("false"),
     ],
     tables: &[
         table("users", "users x rank", "user factors; stored on the user's lane"),

@@ -118,6 +118,22 @@ impl Config {
     }
 }
 
+/// The weight of the squared norm of a user's or an item's factors.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Penalty {
+    pub(super) per_row: f32,
+    /// The additional weight for each of the row's pairs.
+    pub(super) per_pair: f32,
+}
+
+impl Penalty {
+    /// Returns the weight for a user or an item with this number of `pairs`.
+    #[inline(always)]
+    pub(crate) fn of_row(self, pairs: usize) -> f32 {
+        self.per_row + self.per_pair * pairs as f32
+    }
+}
+
 /// The quantity that the automatic λ is based on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -142,6 +158,9 @@ pub(crate) struct Options {
     /// Whether the lanes divide a large catalog of items. Off if missing.
     #[serde(default)]
     pub(crate) shard_features: bool,
+    /// Whether λ is multiplied by the number of pairs of each user and item.
+    #[serde(default)]
+    pub(crate) weighted_penalty: bool,
 }
 
 /// Returns the steps of saved settings without a `cg_steps` key.
@@ -157,6 +176,12 @@ impl Options {
                 "implicit: cg_steps = {steps}; it must be 0 to {MAX_CG_STEPS}"
             )));
         }
+        if self.weighted_penalty && self.config.regularisation == 0.0 {
+            return Err(Error::Usage(
+                "implicit: weighted_penalty has no automatic λ; set regularisation, for example to 0.1"
+                    .into(),
+            ));
+        }
         self.config.check()
     }
 
@@ -169,7 +194,13 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), density: Density::Pairs, cg_steps: 0, shard_features: true }
+        Options {
+            config: Config::default(),
+            density: Density::Pairs,
+            cg_steps: 0,
+            shard_features: true,
+            weighted_penalty: false,
+        }
     }
 }
 

@@ -274,11 +274,14 @@ impl ShardedImplicit {
         &self,
         group: &ShardGroup,
         index: usize,
-        (Lane { layout, items, .. }, StepVectors { sums, direction, .. }): (&Lane, &mut StepVectors),
+        (Lane { layout, items, pair_count, .. }, StepVectors { sums, direction, .. }): (
+            &Lane,
+            &mut StepVectors,
+        ),
         kind: SumKind,
         params: &Params,
     ) -> Result<()> {
-        let first = layout.private_count;
+        let (first, penalty) = (layout.private_count, self.model.penalty_for(*pair_count));
         let unknowns =
             if kind == SumKind::Residual { items.rows_from(first) } else { direction.rows_from(0) };
         sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);
@@ -289,7 +292,7 @@ impl ShardedImplicit {
                 let row = sums.row_mut(item).as_flattened_mut();
                 row.iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
             };
-            simd::run(isa::level(), PartialSums { lists, first, unknowns, fixed, kind, out });
+            simd::run(isa::level(), PartialSums { lists, first, unknowns, fixed, kind, penalty, out });
         })
     }
 

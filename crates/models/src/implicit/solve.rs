@@ -7,6 +7,7 @@
 //! bitwise identical on all instruction sets.
 
 use super::rows::{CHUNK_LEN, Chunk, CountLists, PaddedRows};
+use super::settings::Penalty;
 use dunlin_math::simd::{Kernel, Simd};
 
 /// The maximum number of chunks in a panel.
@@ -118,13 +119,14 @@ pub(super) enum SumKind {
 }
 
 /// A kernel that passes r and the sum that `kind` selects to `out`, for each row r of `unknowns` that has counts. They
-/// are in row `first` + r of `lists`.
+/// are in row `first` + r of `lists`. The sum includes the penalty of those pairs, and [`ItemStep`] adds that of the row.
 pub(super) struct PartialSums<'a, Out> {
     pub(super) lists: &'a CountLists,
     pub(super) first: usize,
     pub(super) unknowns: &'a [Chunk],
     pub(super) fixed: &'a PaddedRows,
     pub(super) kind: SumKind,
+    pub(super) penalty: Penalty,
     pub(super) out: Out,
 }
 
@@ -141,6 +143,11 @@ impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
             }
             sums.fill([0.0; CHUNK_LEN]);
             add_partial_sum(simd, self.kind, lists, x, self.fixed, &mut scratch, &mut sums);
+            if self.penalty.per_pair > 0.0 {
+                let sign = if self.kind == SumKind::Residual { -1.0 } else { 1.0 };
+                let penalty = sign * self.penalty.per_pair * lists.0.len() as f32;
+                zip_apply(&mut sums, x, |sum, x| penalty.mul_add(x, sum));
+            }
             (self.out)(row, sums.as_flattened());
         }
     }
@@ -180,7 +187,7 @@ pub(super) struct SolveRows<'a> {
     pub(super) count: usize,
     pub(super) fixed: &'a PaddedRows,
     pub(super) gram: &'a PaddedRows,
-    pub(super) penalty: f32,
+    pub(super) penalty: Penalty,
     pub(super) steps: usize,
 }
 
@@ -199,12 +206,13 @@ impl Kernel for SolveRows<'_> {
                 x.fill([0.0; CHUNK_LEN]);
                 continue;
             }
+            let penalty = self.penalty.of_row(lists.0.len());
             residual.fill([0.0; CHUNK_LEN]);
             add_partial_sum(simd, SumKind::Residual, lists, x, self.fixed, &mut scratch, &mut residual);
             product.fill([0.0; CHUNK_LEN]);
             add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), &mut product);
             zip_apply(&mut residual, &product, |residual, product| residual - product);
-            zip_apply(&mut residual, x, |residual, x| residual - self.penalty * x);
+            zip_apply(&mut residual, x, |residual, x| residual - penalty * x);
             direction.copy_from_slice(&residual);
             let mut squared_residual = dot(simd, &residual, &residual);
             for _ in 0..self.steps {
@@ -219,9 +227,7 @@ impl Kernel for SolveRows<'_> {
                     &mut product,
                 );
                 add_weighted_rows(simd, self.gram, &gram_rows, direction.as_flattened(), &mut product);
-                zip_apply(&mut product, &direction, |product, direction| {
-                    self.penalty.mul_add(direction, product)
-                });
+                zip_apply(&mut product, &direction, |product, direction| penalty.mul_add(direction, product));
                 let Some(next_squared_residual) =
                     cg_step(simd, x, &mut residual, &mut direction, &product, squared_residual)
                 else {
@@ -277,7 +283,7 @@ fn zip_apply(target: &mut [Chunk], operand: &[Chunk], op: impl Fn(f32, f32) -> f
 pub(super) struct ItemStep<'a> {
     pub(super) is_first_clock: bool,
     pub(super) gram: &'a PaddedRows,
-    pub(super) penalty: f32,
+    pub(super) penalty: Penalty,
     pub(super) x: &'a mut [Chunk],
     pub(super) residual: &'a mut PaddedRows,
     pub(super) direction: &'a mut PaddedRows,
@@ -290,6 +296,7 @@ impl Kernel for ItemStep<'_> {
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
+        let penalty = self.penalty.per_row;
         for (item, x) in self.x.chunks_exact_mut(self.gram.chunks).enumerate().take(self.residual.count()) {
             let (residual, direction) = (self.residual.row_mut(item), self.direction.row_mut(item));
             let product = self.sums.row_mut(item);
@@ -297,13 +304,13 @@ impl Kernel for ItemStep<'_> {
                 // An item without counts has a zero right-hand side, so it converges to 0.
                 direction.fill([0.0; CHUNK_LEN]);
                 add_weighted_rows(simd, self.gram, &gram_rows, x.as_flattened(), direction);
-                zip_apply(direction, x, |direction, x| self.penalty.mul_add(x, direction));
+                zip_apply(direction, x, |direction, x| penalty.mul_add(x, direction));
                 zip_apply(product, direction, |sums, direction| sums - direction);
                 residual.copy_from_slice(product);
                 direction.copy_from_slice(product);
             } else {
                 add_weighted_rows(simd, self.gram, &gram_rows, direction.as_flattened(), product);
-                zip_apply(product, direction, |product, direction| self.penalty.mul_add(direction, product));
+                zip_apply(product, direction, |product, direction| penalty.mul_add(direction, product));
                 cg_step(simd, x, residual, direction, product, dot(simd, residual, residual));
             }
         }
@@ -311,12 +318,14 @@ impl Kernel for ItemStep<'_> {
 }
 
 /// A kernel that computes Σ (1 + w) ([w > 0] − x·y)² over all users x and items y. It evaluates xᵀ G x with
-/// `gram` = Σ y yᵀ, as if no pair were observed, and then corrects for the observed pairs.
+/// `gram` = Σ y yᵀ, as if no pair were observed, and then corrects for the observed pairs. It also adds
+/// `pair_penalty` (|x|² + |y|²) for each of those.
 pub(super) struct WeightedLoss<'a> {
     pub(super) lists: &'a CountLists,
     pub(super) users: &'a PaddedRows,
     pub(super) items: &'a PaddedRows,
     pub(super) gram: &'a PaddedRows,
+    pub(super) pair_penalty: f32,
 }
 
 impl Kernel for WeightedLoss<'_> {
@@ -336,6 +345,13 @@ impl Kernel for WeightedLoss<'_> {
             dot_rows(simd, self.items, ids, x, &mut scores);
             for (score, weight) in scores.iter().zip(weights) {
                 total += f64::from((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
+            }
+            if self.pair_penalty > 0.0 {
+                let user_squares = dot(simd, x, x);
+                for item in ids {
+                    let y = self.items.row(*item as usize);
+                    total += f64::from(self.pair_penalty * (user_squares + dot(simd, y, y)));
+                }
             }
         }
         total
