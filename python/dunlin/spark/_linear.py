@@ -255,6 +255,8 @@ class LinearRegression(Estimator, _RegressionParams):
         deviation = math.sqrt(statistics.label_scatter / statistics.weight) or 1.0
         l1, l2 = penalty * share, penalty * (1 - share) / deviation
         settings = {
+            # `workingset` needs several epochs for its first coefficients, so a small `maxIter` would leave most at 0.
+            "solver": "cg",
             "lambda": l1 + l2,
             "l1_ratio": l1 / (l1 + l2) if penalty else 0.0,
             "intercept": self._get("fitIntercept"),

@@ -158,7 +158,8 @@ class ALS(Estimator, _ALSParams):
         settings = {"rank": self._get("rank"), "regularisation": self._get("regParam")}
         flags = {"columns": ["user=user", "item=item", "rating=label"]}
         if self._get("implicitPrefs"):
-            return self._make_options("implicit", {**settings, "alpha": self._get("alpha")}, flags=flags)
+            settings.update(alpha=self._get("alpha"), weighted_penalty=True)
+            return self._make_options("implicit", settings, flags=flags)
         settings.update(solver="als", bias=False, center=False, unit=1, scale=_INITIAL_SCALE)
         # An epoch of `mf` updates either the users or the items.
         return self._make_options("mf", settings, flags=flags, epochs=2 * self._get("maxIter"), eval_every=2)

@@ -130,6 +130,14 @@ def test_linear_regression_matches_mllib(rows, options):
     np.testing.assert_allclose(found, reference, atol=0.02)
 
 
+def test_an_elastic_net_needs_few_iterations(rows):
+    options = {"labelCol": "target", "regParam": 0.3, "elasticNetParam": 0.8}
+    model = LinearRegression(numWorkers=2, maxIter=2, **options).fit(rows)
+    np.testing.assert_allclose(
+        model.coefficients, regression.LinearRegression(**options).fit(rows).coefficients, atol=1e-3
+    )
+
+
 def test_one_vs_rest_passes_weights(rows):
     weighted = rows.withColumn("weight", 1 + 20 * rows.label)
     model = classification.OneVsRest(classifier=LogisticRegression(numWorkers=2), weightCol="weight").fit(weighted)
@@ -192,6 +200,17 @@ def test_als_has_the_objective_of_mllib(spark):
     np.testing.assert_allclose(found, expected, atol=0.03)
 
 
+def test_implicit_als_has_the_objective_of_mllib(spark):
+    random = np.random.default_rng(0)
+    users, items = np.nonzero(random.random((30, 20)) < np.outer(np.linspace(0.4, 1, 30), np.linspace(0.2, 1, 20)))
+    columns = {"id": np.arange(len(users)), "user": users, "item": items}
+    frame = spark.createDataFrame(pa.table({**columns, "rating": random.integers(1, 4, len(users))}))
+    options = {"implicitPrefs": True, "rank": 1, "regParam": 2.0, "alpha": 2.0, "maxIter": 8}
+    estimators = ALS(numWorkers=2, **options), recommendation.ALS(seed=1, **options).setNumBlocks(1)
+    found, expected = (collect(estimator.fit(frame).transform(frame), "prediction") for estimator in estimators)
+    np.testing.assert_allclose(found, expected, atol=0.01)
+
+
 def test_als_converges_as_fast_as_mllib(spark):
     random, (users, items) = np.random.default_rng(0), np.divmod(np.arange(6000), 60)
     ratings = 3.5 + random.normal(size=100)[users] / 2 + random.normal(size=6000)
@@ -207,6 +226,20 @@ def test_als_converges_as_fast_as_mllib(spark):
     estimators = ALS(maxIter=4, numWorkers=2), recommendation.ALS(maxIter=4, seed=1).setNumBlocks(1)
     found, expected = (objective(estimator.fit(frame)) for estimator in estimators)
     assert found < 1.15 * expected
+
+
+def test_als_predicts_sparse_ratings_as_well_as_mllib(spark):
+    random = np.random.default_rng(0)
+    users, items = random.integers(1000, size=(2, 4000))
+    ratings = 3.5 + random.normal(size=1000)[users] / 2 + random.normal(size=4000) / 2
+    frame = spark.createDataFrame(pa.table({"id": np.arange(4000), "user": users, "item": items, "rating": ratings}))
+    options = {"rank": 4, "regParam": 0.3, "maxIter": 5, "coldStartStrategy": "drop"}
+
+    def rmse(estimator):
+        predicted = estimator.fit(frame.where("id >= 800")).transform(frame.where("id < 800"))
+        return predicted.selectExpr("sqrt(avg(pow(prediction - rating, 2)))").first()[0]
+
+    assert rmse(ALS(numWorkers=2, **options)) < min(1, rmse(recommendation.ALS(seed=1, **options).setNumBlocks(1)))
 
 
 def add_saved_parameter(model_path, name, value):
