@@ -74,6 +74,19 @@ def test_nmf_predicts_the_optimal_weights_of_unscaled_rows(components):
     assert model.metrics["test_objective"] == pytest.approx(expected, rel=1e-4, abs=1e-4)
 
 
+@pytest.mark.parametrize("n_jobs", [1, 2])
+def test_a_penalty_does_not_remove_the_random_start_of_nmf(n_jobs):
+    random = np.random.default_rng(0)
+    X = np.zeros((400, 10_000))
+    for index, row in enumerate(X):
+        row[100 * (index % 4) + random.choice(100, 25, replace=False)] = 0.2
+    arguments = {"n_components": 4, "alpha_W": 2e-5, "alpha_H": 5e-4, "l1_ratio": 1.0, "random_state": 0}
+    found, expected = NMF(n_jobs=n_jobs, **arguments), decomposition.NMF(**arguments)
+    errors = [model.fit(scipy.sparse.csr_matrix(X)).reconstruction_err_ for model in (found, expected)]
+    assert errors[0] == pytest.approx(errors[1], rel=0.01)
+    assert errors[1] < 0.9 * np.linalg.norm(X)
+
+
 @pytest.mark.parametrize(("l1", "l2", "lanes"), [(0, 0, 1), (20, 5, 3)])
 def test_nmf_reports_the_final_metrics_of_the_optimal_weights(l1, l2, lanes):
     settings = {"components": 6, "solver": "multiplicative", "l1": l1, "l2": l2, "l2_components": 2 * l2}

@@ -19,7 +19,8 @@
 //!
 //! W and H start as absolute values of normal noise, scaled to the mean of X, like scikit-learn's `random`
 //! initialization. A component that is unused or all zero is replaced by the worst-fitting row
-//! (`factors/reseed.rs`).
+//! (`factors/reseed.rs`). Random components explain so little that a penalty would remove them all, so the first
+//! `warmup` epochs ignore it.
 //!
 //! For wide sparse data, `nmf/sharded.rs` runs the same updates on tables that hold only a lane's features.
 
@@ -68,8 +69,9 @@ const COMPONENT_GRAM: usize = 3;
 const RESEED_ROW: usize = 4;
 /// The table of scalar state, whose columns are the constants below. They hold Σ X, ‖X‖², the objective, the
 /// squared error of the factorization, the number of unused components, the error of the row in
-/// [`RESEED_ROW`], the number of initializations and reseeds, and the number of consecutive epochs that met the
-/// tolerance. The last column exists only with a tolerance, so that earlier checkpoints keep their shape.
+/// [`RESEED_ROW`], the number of initializations and reseeds, the number of consecutive epochs that met the
+/// tolerance, and the number of remaining epochs without a penalty. The last two columns exist only if they are needed, so that
+/// earlier checkpoints keep their shape.
 const STATE: usize = 5;
 
 const DATA_SUM: usize = 0;
@@ -80,6 +82,7 @@ const UNUSED_COUNT: usize = 4;
 const RESEED_ERROR: usize = 5;
 const SEED_COUNT: usize = 6;
 const STALLED_EPOCHS: usize = 7;
+const WARMUP_EPOCHS: usize = 8;
 
 const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
 
@@ -111,6 +114,7 @@ pub struct Nmf {
     component_penalties: [f64; 2],
     initial: Option<Vec<Vec<f32>>>,
     tolerance: f64,
+    warmup: usize,
     refit: bool,
     rows: usize,
     features: usize,
@@ -138,6 +142,10 @@ impl Nmf {
         let working_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
         let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
+        let state_width = match self.has_warmup() {
+            true => WARMUP_EPOCHS + 1,
+            false => STALLED_EPOCHS + usize::from(self.tolerance > 0.0),
+        };
         vec![
             TableSpec::new("components", features, rank).init(Init::Normal { deviation: 1.0 }),
             working_f64("nmf_totals", features, rank).axis(Axis::Feature),
@@ -145,14 +153,21 @@ impl Nmf {
             // This table is saved because predictions need it.
             TableSpec::new("gram", rank, rank).axis(Axis::Whole).element(Type::F64),
             working_table("nmf_seed", features, 1).axis(Axis::Feature),
-            working_f64("nmf_state", 1, STALLED_EPOCHS + usize::from(self.tolerance > 0.0)),
+            working_f64("nmf_state", 1, state_width),
         ]
     }
 
-    /// Returns the subproblem for W or H, given the Gram matrix of the other factor.
-    fn subproblem<'a>(&self, gram: &'a [f32], solver: Solver, sweeps: usize) -> Subproblem<'a> {
-        let (l1, l2) = (self.config.l1 as f32, self.config.l2 as f32);
-        Subproblem { gram, rank: self.config.components, solver, sweeps, l1, l2 }
+    /// Returns the subproblem of this epoch for W or H, given the Gram matrix of the other factor.
+    fn training_subproblem<'a>(
+        &self,
+        gram: &'a [f32],
+        penalties: [f64; 2],
+        params: &Params,
+    ) -> Subproblem<'a> {
+        let is_warmup = self.has_warmup() && params.table::<f64>(STATE).row(0)[WARMUP_EPOCHS] > 0.0;
+        let [l1, l2] = penalties.map(|penalty| if is_warmup { 0.0 } else { penalty as f32 });
+        let Config { components: rank, solver, inner: sweeps, .. } = self.config;
+        Subproblem { gram, rank, solver, sweeps, l1, l2 }
     }
 
     /// Returns the optimal weights of `rows` for fixed H, of shape (rows, K), and the sum of their objectives.
@@ -162,9 +177,10 @@ impl Nmf {
         let mut weights = vec![0.0; rows.count() * rank];
         let (gram, stride) = (flat(params.table(COMPONENT_GRAM)), params.table::<f32>(COMPONENTS).stride());
         let gram_f32 = to_f32(&gram);
-        let subproblem = self.subproblem(&gram_f32, Solver::Hals, INFERENCE_SWEEPS);
-        sweep(&subproblem, &linear_terms, stride, &mut weights, rank);
         let Config { l1, l2, .. } = self.config;
+        let (solver, sweeps) = (Solver::Hals, INFERENCE_SWEEPS);
+        let subproblem = Subproblem { gram: &gram_f32, rank, solver, sweeps, l1: l1 as f32, l2: l2 as f32 };
+        sweep(&subproblem, &linear_terms, stride, &mut weights, rank);
         let problem = Problem { gram: &gram, rank, l1, l2, is_non_negative: true };
         let objective = problem.solve(rows, params.table(COMPONENTS), &mut weights);
         (weights, objective)
@@ -185,6 +201,9 @@ impl Nmf {
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         (state[OBJECTIVE], state[SQUARED_ERROR], state[SEED_COUNT]) = (0.5 * squared_norm, squared_norm, 1.0);
+        if self.has_warmup() && self.initial.is_none() {
+            state[WARMUP_EPOCHS] = self.warmup as f64;
+        }
     }
 
     /// Returns the scale of the random initial values, √(mean(X) / K).
@@ -210,9 +229,7 @@ impl Nmf {
         let weight_data_products = params.table::<f64>(WEIGHT_DATA_PRODUCTS);
         let (stride, weight_gram) = (weight_data_products.stride(), to_f32(&flat(params.table(WEIGHT_GRAM))));
         let linear_terms = to_f32(&weight_data_products.flat()[..features * stride]);
-        let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
-        let subproblem =
-            Subproblem { l1, l2, ..self.subproblem(&weight_gram, self.config.solver, self.config.inner) };
+        let subproblem = self.training_subproblem(&weight_gram, self.component_penalties, params);
         let mut components = params.table_mut::<f32>(COMPONENTS);
         let component_stride = components.stride();
         sweep(
@@ -269,6 +286,9 @@ impl Nmf {
             let is_stalled = (state[OBJECTIVE] - objective).abs() <= threshold;
             state[STALLED_EPOCHS] = if is_stalled { state[STALLED_EPOCHS] + 1.0 } else { 0.0 };
         }
+        if self.has_warmup() && state[WARMUP_EPOCHS] > 0.0 {
+            (state[WARMUP_EPOCHS], state[STALLED_EPOCHS]) = (state[WARMUP_EPOCHS] - 1.0, 0.0);
+        }
         state[OBJECTIVE] = objective;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
@@ -309,6 +329,10 @@ impl Nmf {
 
     fn has_penalty(&self) -> bool {
         [self.config.l1, self.config.l2] != [0.0; 2] || self.component_penalties != [0.0; 2]
+    }
+
+    fn has_warmup(&self) -> bool {
+        self.warmup > 0 && self.has_penalty()
     }
 
     /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored. Returns how much that has
@@ -421,6 +445,7 @@ impl Build<Nmf> for Options {
             component_penalties: [l1, l2],
             initial: self.initial.clone(),
             tolerance: self.tolerance,
+            warmup: self.warmup,
             refit: self.refit,
             rows,
             features,
@@ -504,7 +529,7 @@ impl Algorithm for Nmf {
         let linear_terms = products(rows, params.table(COMPONENTS), rank);
         let gram_f64 = flat(params.table(COMPONENT_GRAM));
         let gram_f32 = to_f32(&gram_f64);
-        let subproblem = self.subproblem(&gram_f32, self.config.solver, self.config.inner);
+        let subproblem = self.training_subproblem(&gram_f32, [self.config.l1, self.config.l2], params);
         sweep(&subproblem, &linear_terms, stride, &mut local.0, rank);
         if unit.lane == 0 && self.wants_reseed(params) {
             let min_error = RESEED.error(params);

@@ -20,11 +20,14 @@ from ._base import Estimator
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+#: The number of passes after a random start that ignore the penalties.
+_WARMUP_EPOCHS = 2
+
 
 class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     """Non-negative matrix factorization X ≈ W H, which minimizes the squared error.
 
-    Training ends once a pass over the data lowers the error by less than `tol` times the error after the first pass.
+    Training ends once a pass over the data changes the error by less than `tol` times the error after the first pass.
 
     The arguments are those of `sklearn.decomposition.NMF`, but `init` defaults to "random", `beta_loss` must be
     "frobenius", and `shuffle` has no effect. Every other `init`, including "custom", sets H and fits the first W to it.
@@ -82,7 +85,9 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         if self.beta_loss not in ("frobenius", 2):
             raise ValueError(f"beta_loss={self.beta_loss!r} is not supported; use beta_loss='frobenius'")
         X = self._validate_input(X, ensure_non_negative=True)
-        settings = self._penalties(*X.shape) | self._initialization(X, W, H)
+        penalties = self._penalties(*X.shape)
+        is_penalized = any(penalties.values())
+        settings = penalties | self._initialization(X, W, H) | {"warmup": _WARMUP_EPOCHS}
         settings["solver"] = "hals" if self.solver == "cd" else "multiplicative"
         # `tol` is relative to an early error, not the current one.
         settings["tolerance"] = 0
@@ -90,7 +95,9 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
 
         def is_done(evaluation: dict[str, Any]) -> bool:
             errors.append(evaluation["metrics"]["train_objective"])
-            return len(errors) > 2 and errors[-2] - errors[-1] < self.tol * errors[1]
+            is_warmup = is_penalized and evaluation["epochs"] <= _WARMUP_EPOCHS
+            # Restarting a component raises the objective, which is no sign of convergence.
+            return len(errors) > 2 and not is_warmup and abs(errors[-2] - errors[-1]) < self.tol * errors[1]
 
         self._model = self._train("nmf", X, settings, callbacks=(is_done,))
         self.components_ = self._model.table("components").T.astype(np.float64)

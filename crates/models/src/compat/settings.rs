@@ -151,7 +151,7 @@ deserialize_config!(
     nmf { components: usize, solver: nmf::Solver, inner: usize, l1: f64, l2: f64 },
     |key, _| matches!(
         key,
-        "l1_components" | "l2_components" | "initial" | "tolerance" | "refit" | "shard_features"
+        "l1_components" | "l2_components" | "initial" | "tolerance" | "warmup" | "refit" | "shard_features"
     )
 );
 

@@ -26,6 +26,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "the initial H, to which the initial W is fitted; random if null",
         ),
         setting("tolerance", "at least 0", "stop when three epochs in a row change the objective by at most this fraction; 0 runs all epochs").before("0"),
+        setting("warmup", "at least 0", "epochs after a random start that ignore the penalties, which would remove the components").before("0"),
         setting("refit", "true or false", "compute the final training metrics from the optimal W, which takes as long as about ten epochs"),
         setting("shard_features", "true or false", "whether the lanes divide H, if the data is sparse and has at least 10,000 columns, and refit is false")
             .before("false"),
@@ -40,7 +41,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "features x 1",
             "the row that will replace an unused component; working memory, not saved",
         ),
-        table("nmf_state", "1 x 8", "solver state, with one column less if tolerance is 0; working memory"),
+        table("nmf_state", "1 x 7 to 9", "solver state; working memory"),
     ],
     metrics: &[
         metric(

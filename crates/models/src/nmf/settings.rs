@@ -51,7 +51,7 @@ impl Settings for Config {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 ///
-/// A `Config` keeps its results, because `tolerance`, `refit` and `shard_features` are off if they are missing.
+/// A `Config` keeps its results, because `tolerance`, `warmup`, `refit` and `shard_features` are off if they are missing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
@@ -66,6 +66,9 @@ pub(super) struct Options {
     /// The relative change of the objective up to which an epoch counts as stalled; 0 runs all epochs.
     #[serde(default)]
     pub(super) tolerance: f64,
+    /// The number of epochs after a random start that ignore the penalties.
+    #[serde(default)]
+    pub(super) warmup: usize,
     /// Whether the final training metrics are those of the optimal W.
     #[serde(default)]
     pub(super) refit: bool,
@@ -82,6 +85,7 @@ impl From<Config> for Options {
             l2_components: None,
             initial: None,
             tolerance: 0.0,
+            warmup: 0,
             refit: false,
             shard_features: false,
         }
@@ -90,7 +94,7 @@ impl From<Config> for Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { tolerance: 1e-5, shard_features: true, ..Config::default().into() }
+        Options { tolerance: 1e-5, warmup: 2, shard_features: true, ..Config::default().into() }
     }
 }
 
