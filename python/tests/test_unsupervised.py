@@ -87,6 +87,12 @@ def test_a_penalty_does_not_remove_the_random_start_of_nmf(n_jobs):
     assert errors[1] < 0.9 * np.linalg.norm(X)
 
 
+@pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")
+def test_nmf_warns_if_it_ends_before_the_penalty_applies():
+    with pytest.warns(RuntimeWarning, match="the first 2 epochs ignore the penalties"):
+        dunlin.train("nmf", DIGITS, set={"l1": 1}, epochs=2)
+
+
 @pytest.mark.parametrize(("l1", "l2", "lanes"), [(0, 0, 1), (20, 5, 3)])
 def test_nmf_reports_the_final_metrics_of_the_optimal_weights(l1, l2, lanes):
     settings = {"components": 6, "solver": "multiplicative", "l1": l1, "l2": l2, "l2_components": 2 * l2}

@@ -115,6 +115,8 @@ pub struct Nmf {
     initial: Option<Vec<Vec<f32>>>,
     tolerance: f64,
     warmup: usize,
+    /// The maximum number of epochs of the run.
+    epochs: usize,
     refit: bool,
     rows: usize,
     features: usize,
@@ -446,6 +448,7 @@ impl Build<Nmf> for Options {
             initial: self.initial.clone(),
             tolerance: self.tolerance,
             warmup: self.warmup,
+            epochs: context.epochs,
             refit: self.refit,
             rows,
             features,
@@ -548,6 +551,16 @@ impl Algorithm for Nmf {
         sums.add("rows", rows.count() as f64);
         sums.add("weights", local.0.iter().map(|weight| f64::from(*weight)).sum());
         Ok(())
+    }
+
+    fn settings_warning(&self, _: &Params) -> Option<String> {
+        let is_random = self.sharded.as_ref().map_or(self, |solver| &solver.0).initial.is_none();
+        (self.has_warmup() && is_random && self.epochs <= self.warmup).then(|| {
+            format!(
+                "the first {} epochs ignore the penalties; train for longer, or set warmup=0",
+                self.warmup
+            )
+        })
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
