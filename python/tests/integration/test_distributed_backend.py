@@ -777,7 +777,7 @@ def test_diloco_resumes_with_its_outer_momentum():
     torch.testing.assert_close(found[0], reference(16, interval=4, momentum=0.9, rate=0.7, inner_momentum=0))
 
 
-def load_and_join(checkpoint, strategy="diloco:4"):
+def load_and_join(checkpoint, strategy="diloco:4,momentum=0.9"):
     network = mlp()
     optimizer = sgd(network)
     optimizer.load_state_dict(checkpoint)
