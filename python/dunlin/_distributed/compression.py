@@ -45,14 +45,16 @@ class Compression:
         """Prepare a step of `optimizer`, which may belong to other models."""
         for parameter in self._parameters_of(optimizer):
             self._feedback[parameter].undo_if_discarded(parameter.grad)
+            self._feedback[parameter].clipping.before_step(parameter.grad)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Finish that step."""
-        feedback = [self._feedback[parameter] for parameter in self._parameters_of(optimizer)]
-        for each in feedback:
+        feedback = {parameter: self._feedback[parameter] for parameter in self._parameters_of(optimizer)}
+        for parameter, each in feedback.items():
             each.record_step()
+            each.clipping.after_step(parameter.grad, optimizer)
         if feedback and self._job.settings.compression == "top":
-            check_optimizer(self._job.group, optimizer, feedback)
+            check_optimizer(self._job.group, optimizer, feedback.values())
 
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the mean of the gradients in `bucket` over the surviving ranks."""
@@ -101,7 +103,11 @@ class Compression:
         else:
             for index, residual in residuals.items():
                 feedback[index].residual = residual
-        return gradients.copy_(mean)
+        gradients.copy_(mean)
+        if self._job.settings.compression == "top":
+            for each, part in zip(feedback, gradients.split(sizes), strict=True):
+                each.clipping.record_mean(part)
+        return gradients
 
     def _parameters_of(self, optimizer: Optimizer) -> Iterable[Tensor]:
         return filter(self._feedback.__contains__, optimized_parameters(optimizer))

@@ -185,6 +185,7 @@ class AllReduce(Strategy):
         for slot in self.replica.slots_of(optimizer):
             slot.is_averaged, slot.autograd_result = False, None
             slot.feedback.record_step()
+            slot.feedback.clipping.after_step(slot.parameter.grad, optimizer)
         if self.options.transfer == "top":
             check_optimizer(self.group, optimizer, (slot.feedback for slot in self.replica.slots_of(optimizer)))
         if self.steps >= self._next_check:
@@ -288,6 +289,8 @@ class AllReduce(Strategy):
                         "because it sees local gradients; clip after a backward() outside no_sync(), such as "
                         "torch.autograd.backward(parameters, gradients)",
                     )
+        for slot in self.replica.slots_of(optimizer):
+            slot.feedback.clipping.before_step(slot.parameter.grad)
 
     def _average(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:
         """Average the `pending` gradients, and return the headers of the contributors."""
@@ -340,6 +343,8 @@ class AllReduce(Strategy):
                 "a process has failed or left, which is unsupported while a background thread iterates over "
                 "flock.loader; iterate in the training thread, and pass num_workers= to prefetch"
             )
+        for slot in pending if self.options.transfer == "top" else []:
+            slot.feedback.clipping.record_mean(slot.parameter.grad)
         self._warn_about_local_buffers(headers)
         self.datasets.compare(headers)
         self._is_admission_due, self._is_between_steps = any(header["admits"] for header in headers), False

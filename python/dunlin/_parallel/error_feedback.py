@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import copysign
-from typing import ClassVar
 
 import numpy as np
 import torch
@@ -18,23 +17,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
+from .clipping import ClippingDetector
 from .group import Group
 
 #: Discarded gradients are frequent if there were this many, and at least this many per optimizer step.
 _MIN_DISCARDS, _MIN_DISCARD_RATE = 4, 0.02
 
 
-class _Flag:
-    """A shared boolean. ``torch.compile`` can trace its assignment, whereas a counter would cause recompilations."""
-
-    is_set = False
-
-
 class ErrorFeedback:
     """The quantization error of one parameter's gradients."""
-
-    #: The flag that the next clipping sets. All objects that were created since the previous one share it.
-    _next_clipping: ClassVar[_Flag] = _Flag()
 
     def __init__(self) -> None:
         #: The error to add to the next gradient.
@@ -43,19 +34,7 @@ class ErrorFeedback:
         self._steps = self._discards = 0
         #: Whether the script has frequently discarded a gradient.
         self.is_unreliable = False
-        if ErrorFeedback._next_clipping.is_set:
-            ErrorFeedback._next_clipping = _Flag()
-        self._clipping = ErrorFeedback._next_clipping
-
-    @classmethod
-    def record_clipping(cls) -> None:
-        """Note that the script has clipped gradients, which may be those of any parameter."""
-        cls._next_clipping.is_set = True
-
-    @property
-    def is_clipped(self) -> bool:
-        """Whether the script has clipped gradients since this object was created."""
-        return self._clipping.is_set
+        self.clipping = ClippingDetector()
 
     def undo_if_discarded(self, gradient: Tensor | None) -> None:
         """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
@@ -84,12 +63,12 @@ def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback])
     if transfer != "top":
         return transfer != "f32"
     for each in feedback:
-        if each.is_clipped:
+        if each.clipping.is_clipped:
             group.warn_once(
                 "clipped gradients",
-                "the script clips gradients. The compression 'top' delivers them in bursts, which clipping would cut "
-                "off, so they are sent uncompressed from now on. Use 'int8', or turn clipping off (max_grad_norm=0 in "
-                "Hugging Face's Trainer)",
+                "the script clips gradients, or changes them by a varying factor. The compression 'top' delivers them "
+                "in bursts, which clipping would cut off, so they are sent uncompressed from now on. Use 'int8', or "
+                "turn clipping off (max_grad_norm=0 in Hugging Face's Trainer)",
             )
             return False
         if each.is_unreliable:
@@ -105,7 +84,7 @@ def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback])
 
 def check_optimizer(group: Group, optimizer: Optimizer, feedback: Iterable[ErrorFeedback]) -> None:
     """Warn if `optimizer` may apply only a part of the bursts in which ``top`` delivers the gradients."""
-    if not isinstance(optimizer, SGD) and not any(each.is_clipped or each.is_unreliable for each in feedback):
+    if not isinstance(optimizer, SGD) and not any(each.clipping.is_clipped or each.is_unreliable for each in feedback):
         group.warn_once(
             "optimizer with top",
             f"the compression 'top' is designed for SGD, but the optimizer is {type(optimizer).__name__}. Optimizers "

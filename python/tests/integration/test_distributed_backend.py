@@ -743,6 +743,52 @@ def test_an_optimizer_that_suits_the_strategy_poorly_gives_a_warning(settings, j
     assert all(text in message for text, message in zip(expected, messages, strict=True))
 
 
+def train_with_own_clipping(uses_join, script):
+    """Return the mean weight after 300 steps that each lower it by about 1 / 300, and the warnings."""
+    model, steps, random = nn.Sequential(nn.Linear(1000, 1, bias=False)), 300, torch.Generator().manual_seed(0)
+    weight = nn.init.zeros_(model[0].weight)
+    options = {"momentum": 0.01, "nesterov": True, "foreach": True} if "Nesterov" in script else {}
+    optimizer = torch.optim.SGD([weight], lr=1 / steps, **options)
+    forward = model if uses_join else DistributedDataParallel(model)
+    flock = dunlin.join(model, optimizer, transfer="top") if uses_join else None
+    scaler = torch.amp.GradScaler("cpu", init_scale=1, growth_interval=3, enabled=script == "fast GradScaler")
+
+    def compute_gradient():
+        optimizer.zero_grad()
+        scaler.scale(3 * forward(0.5 + torch.rand(1000, generator=random))).backward()
+        weight.grad /= 3
+        if "value" in script:
+            weight.grad.data.clamp_(-2, 2)
+        elif "norm" in script:
+            weight.grad = weight.grad * min(1, 40 / weight.grad.norm())
+
+    with warnings.catch_warnings(record=True) as caught:
+        for _ in range(steps):
+            if "closure" in script:
+                optimizer.step(compute_gradient)
+                continue
+            compute_gradient()
+            scaler.step(optimizer)
+            scaler.update()
+    if flock is not None:
+        flock.leave()
+    return weight.mean().item(), [str(warning.message) for warning in caught]
+
+
+@pytest.mark.parametrize("uses_join", [False, True])
+@pytest.mark.parametrize(
+    "script", ["by value", "by norm with Nesterov", "by norm in a closure", "fast GradScaler", "Nesterov"]
+)
+def test_top_compression_detects_hand_written_clipping(uses_join, script):
+    in_backend = () if uses_join else (in_group, Settings(compression="top"))
+    (weight, messages), other = launch(*in_backend, train_with_own_clipping, uses_join, script)
+    is_clipped = script != "Nesterov"
+    assert ["clips gradients" in message for message in messages] == [True] * is_clipped
+    assert weight == other[0]
+    # The true gradients are never clipped. With `top`, those of about the last 50 steps are unsent.
+    assert weight == pytest.approx(-1 if is_clipped else -0.83, abs=0.08)
+
+
 def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
     """Take `earlier_steps`, load `checkpoint` and take `steps`. Return the new checkpoint."""
     network = mlp()
