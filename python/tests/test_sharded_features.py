@@ -1,5 +1,7 @@
 """Models on wide sparse data, compared with scikit-learn, NumPy and their unsharded solvers."""
 
+from pathlib import Path
+
 import dunlin
 import numpy as np
 import pytest
@@ -8,6 +10,7 @@ from sklearn.linear_model import ElasticNet, Ridge
 from sklearn.metrics import pairwise_distances_argmin_min
 
 ROWS, COLUMNS = 600, 10_000
+EPINIONS = Path(__file__).parents[3] / "shared/data/epinions"
 
 
 def regression():
@@ -240,6 +243,15 @@ def test_implicit_solves_its_normal_equations(tmp_path, is_weighted, is_sharded)
     user = np.linalg.solve(Q.T * confidences[0] @ Q + user_penalties[0] * np.eye(4), Q[seen].T @ confidences[0, seen])
     best, scores = dunlin.Recommender.load(tmp_path / "run").recommend_for(seen, matrix[0, seen], n=3)
     np.testing.assert_allclose(scores, Q[best] @ user, rtol=1e-3)
+
+
+@pytest.mark.skipif(not EPINIONS.is_dir(), reason=f"{EPINIONS} is absent")
+@pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
+def test_implicit_with_a_weighted_penalty_ranks_well_after_three_epochs():
+    train, test = (str(EPINIONS / f"ratings.fold{folds}.tsv.gz") for folds in ("[2-5]", "1"))
+    settings = {"rank": 10, "regularisation": 0.1, "weighted_penalty": True}
+    model = dunlin.train("implicit", train, test, set=settings, lanes=2, epochs=3)
+    assert model.metrics["test_ndcg"] > 0.018  # MLlib reaches this in two iterations.
 
 
 @pytest.mark.filterwarnings("error")

@@ -10,6 +10,8 @@
 //! ```
 //!
 //! With `weighted_penalty`, each squared norm is multiplied by the number of pairs of its user or item, as in Spark MLlib.
+//! Training then also starts as it does there, from random users, so the first epoch updates only the items. On very
+//! sparse data, random items need about three times as many epochs under this penalty.
 //!
 //! Each epoch updates the users with the items fixed, and then the items. A few conjugate-gradient steps
 //! solve the linear system of each user or item, starting from its previous factors (Takács, Pilászy and Tikk
@@ -76,6 +78,8 @@ const PAIR_COUNT: usize = 6;
 
 /// The number of items that are updated together. The copies of their rows stay in the CPU cache.
 const UPDATED_ITEMS: usize = 128;
+/// √3, the bound at which uniform values have a mean square of 1.
+const UNIT_NORM_SCALE: f64 = 1.732;
 
 /// Weighted alternating least squares. See the module documentation.
 #[derive(Clone, Debug)]
@@ -109,12 +113,16 @@ pub struct BlockCounts {
 impl Implicit {
     fn plan(&self) -> Plan {
         let rank = self.config.rank;
-        let init = Init::Uniform { scale: 0.1 / (rank as f64).sqrt() };
+        let uniform = |scale: f64| Init::Uniform { scale: scale / (rank as f64).sqrt() };
+        let (user_init, item_init) = match self.is_penalty_weighted {
+            true => (uniform(UNIT_NORM_SCALE), Init::Zero),
+            false => (uniform(0.1), uniform(0.1)),
+        };
         // The sharded solver has its own working memory.
         let working_rows = if self.sharded.is_some() { 1 } else { self.items };
         let mut tables = vec![
-            TableSpec::new("users", self.users, rank).axis(Axis::Example).init(init),
-            TableSpec::new("items", self.items, rank).init(init),
+            TableSpec::new("users", self.users, rank).axis(Axis::Example).init(user_init),
+            TableSpec::new("items", self.items, rank).init(item_init),
             TableSpec::new("item_sums", working_rows, rank).working(),
             TableSpec::new("item_rest", working_rows, rank).working(),
             TableSpec::new("item_along", working_rows, rank).working(),
@@ -216,6 +224,9 @@ impl Implicit {
         params: &mut Params,
     ) -> PaddedRows {
         let mut users = self.users_of(block, params);
+        if self.is_penalty_weighted && gram.values().all(|value| value == 0.0) {
+            return users; // The items have not had their first update.
+        }
         simd::run(
             isa::level(),
             SolveRows {

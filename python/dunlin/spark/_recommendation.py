@@ -159,7 +159,8 @@ class ALS(Estimator, _ALSParams):
         flags = {"columns": ["user=user", "item=item", "rating=label"]}
         if self._get("implicitPrefs"):
             settings.update(alpha=self._get("alpha"), weighted_penalty=True)
-            return self._make_options("implicit", settings, flags=flags)
+            # The first epoch updates only the items.
+            return self._make_options("implicit", settings, flags=flags, epochs=self._get("maxIter") + 1)
         settings.update(solver="als", bias=False, center=False, unit=1, scale=_INITIAL_SCALE)
         # An epoch of `mf` updates either the users or the items.
         return self._make_options("mf", settings, flags=flags, epochs=2 * self._get("maxIter"), eval_every=2)
