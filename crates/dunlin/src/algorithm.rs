@@ -475,6 +475,11 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Returns a warning if training has produced a degenerate model. Called on rank 0 with the tables of the last epoch.
+    fn result_warning(&self, _params: &Params) -> Option<String> {
+        None
+    }
+
     /// Calls `out(row, values)` with the prediction for each row of `block`, in order.
     ///
     /// # Errors

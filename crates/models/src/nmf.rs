@@ -563,6 +563,15 @@ impl Algorithm for Nmf {
         })
     }
 
+    fn result_warning(&self, params: &Params) -> Option<String> {
+        let (unused, rank) = (params.table::<f64>(STATE).row(0)[UNUSED_COUNT], self.config.components);
+        (self.has_penalty() && unused > 0.0).then(|| {
+            format!(
+                "{unused} of the {rank} components are unused; weaken the penalty, or use fewer components"
+            )
+        })
+    }
+
     fn end_clock_tables(&self) -> &'static [usize] {
         &[COMPONENTS]
     }

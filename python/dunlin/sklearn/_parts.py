@@ -20,14 +20,12 @@ from ._base import Estimator
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-#: The number of passes after a random start that ignore the penalties.
-_WARMUP_EPOCHS = 2
-
 
 class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     """Non-negative matrix factorization X ≈ W H, which minimizes the squared error.
 
     Training ends once a pass over the data changes the error by less than `tol` times the error after the first pass.
+    With a penalty, three passes in a row must change the objective by at most `tol` times its value.
 
     The arguments are those of `sklearn.decomposition.NMF`, but `init` defaults to "random", `beta_loss` must be
     "frobenius", and `shuffle` has no effect. Every other `init`, including "custom", sets H and fits the first W to it.
@@ -86,20 +84,18 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
             raise ValueError(f"beta_loss={self.beta_loss!r} is not supported; use beta_loss='frobenius'")
         X = self._validate_input(X, ensure_non_negative=True)
         penalties = self._penalties(*X.shape)
-        is_penalized = any(penalties.values())
-        settings = penalties | self._initialization(X, W, H) | {"warmup": _WARMUP_EPOCHS}
+        settings = penalties | self._initialization(X, W, H)
         settings["solver"] = "hals" if self.solver == "cd" else "multiplicative"
-        # `tol` is relative to an early error, not the current one.
-        settings["tolerance"] = 0
+        # Only the solver knows whether a penalized objective is inflated by its warmup or by a restarted component.
+        is_penalized = any(penalties.values())
+        settings["tolerance"] = self.tol if is_penalized else 0
         errors: list[float] = []
 
         def is_done(evaluation: dict[str, Any]) -> bool:
             errors.append(evaluation["metrics"]["train_objective"])
-            is_warmup = is_penalized and evaluation["epochs"] <= _WARMUP_EPOCHS
-            # Restarting a component raises the objective, which is no sign of convergence.
-            return len(errors) > 2 and not is_warmup and abs(errors[-2] - errors[-1]) < self.tol * errors[1]
+            return len(errors) > 2 and abs(errors[-2] - errors[-1]) < self.tol * errors[1]
 
-        self._model = self._train("nmf", X, settings, callbacks=(is_done,))
+        self._model = self._train("nmf", X, settings, callbacks=() if is_penalized else (is_done,))
         self.components_ = self._model.table("components").T.astype(np.float64)
         self.n_components_ = settings["components"]
         weights = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)

@@ -84,6 +84,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn baseline(&self, params: &Params, users_per_item: &[u32]) -> Option<Baseline>;
     /// Calls [`Algorithm::settings_warning`].
     fn settings_warning(&self, params: &Params) -> Option<String>;
+    /// Calls [`Algorithm::result_warning`].
+    fn result_warning(&self, params: &Params) -> Option<String>;
     /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
     /// Calls [`Algorithm::named_columns`].
@@ -283,6 +285,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn settings_warning(&self, params: &Params) -> Option<String> {
         self.algorithm.settings_warning(params)
+    }
+
+    fn result_warning(&self, params: &Params) -> Option<String> {
+        self.algorithm.result_warning(params)
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

@@ -532,6 +532,11 @@ impl<'a> Worker<'a> {
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
+        if self.state.comm.rank() == 0
+            && let Some(text) = self.state.algorithm.result_warning(&self.state.params)
+        {
+            self.state.observer.event(&Event::Warning { text });
+        }
         save_model(&mut self.state, best_model, &metrics)?;
         self.state.write_visit_log()?;
         let peak_rss_mb_per_process = gather_peak_memory(self.state.comm, self.times.process)?;
