@@ -9,7 +9,7 @@ import scipy.optimize
 import scipy.sparse
 import scipy.special
 from dunlin.sklearn import NMF, KMeans, LatentDirichletAllocation
-from sklearn import cluster, datasets, decomposition, linear_model
+from sklearn import cluster, datasets, decomposition, linear_model, metrics
 
 DIGITS = datasets.load_digits().data[:300]
 
@@ -25,6 +25,24 @@ def test_kmeans_initializes_as_well_as_scikit_learn(clusters, lanes, seeds):
 
     reference = np.mean([cluster.KMeans(clusters, random_state=seed).fit(X).inertia_ for seed in range(seeds)]) / len(X)
     assert objective() <= 1.001 * reference < objective(trials=1)
+
+
+@pytest.mark.parametrize(("lanes", "columns"), [(1, 2000), (3, 2000), (3, 20_000)])
+def test_kmeans_does_not_start_from_an_empty_document(lanes, columns):
+    random, topics = np.random.default_rng(0), np.arange(1500) % 5
+    X = np.zeros((len(topics), columns))
+    for row, topic in zip(X[:-50], topics, strict=False):
+        row[200 * topic + random.choice(200, 25, replace=False)] = 0.2
+    X = scipy.sparse.csr_matrix(X)
+    for seed in range(3):
+        found = dunlin.train("kmeans", X, lanes=lanes, seed=seed, set={"clusters": 5}).predict(X)[:, 0]
+        assert metrics.adjusted_rand_score(topics[:-50], found[:-50]) > 0.7
+
+
+def test_kmeans_warns_if_one_cluster_has_almost_all_rows():
+    X = np.vstack([DIGITS, 1000 * DIGITS[:3]])
+    with pytest.warns(RuntimeWarning, match="one of the 4 clusters has 99.0% of the rows; remove outliers"):
+        dunlin.train("kmeans", X, set={"clusters": 4})
 
 
 @pytest.mark.parametrize("tol", [0.0, 0.5])
@@ -91,6 +109,27 @@ def test_a_penalty_does_not_remove_the_random_start_of_nmf(n_jobs):
 def test_nmf_warns_if_it_ends_before_the_penalty_applies():
     with pytest.warns(RuntimeWarning, match="the first 2 epochs ignore the penalties"):
         dunlin.train("nmf", DIGITS, set={"l1": 1}, epochs=2)
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+@pytest.mark.parametrize("seed", range(4))
+def test_penalized_nmf_does_not_stop_early_on_unscaled_data(seed):
+    X = datasets.load_breast_cancer().data
+
+    def objective(model):
+        W, H = model.fit_transform(X), model.components_
+        return np.square(X - W @ H).sum() + 0.1 * (X.shape[1] * np.square(W).sum() + len(X) * np.square(H).sum())
+
+    found, expected = (kind(5, init="random", alpha_W=0.1, random_state=seed) for kind in (NMF, decomposition.NMF))
+    assert objective(found) < 1.5 * objective(expected)
+
+
+@pytest.mark.parametrize("n_jobs", [1, 2])
+def test_nmf_warns_if_a_penalty_leaves_components_unused(n_jobs):
+    X = scipy.sparse.random(300, 10_000, density=0.003, format="csr", random_state=0)
+    with pytest.warns(RuntimeWarning, match="3 of the 3 components are unused; weaken the penalty"):
+        weights = NMF(3, alpha_W=1.0, l1_ratio=1.0, n_jobs=n_jobs, random_state=0).fit_transform(X)
+    assert not weights.any()
 
 
 @pytest.mark.parametrize(("l1", "l2", "lanes"), [(0, 0, 1), (20, 5, 3)])

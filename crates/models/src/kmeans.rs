@@ -115,6 +115,9 @@ const MAX_LANES: usize = 4096;
 const MAX_ELEMENTS: usize = 1 << 28;
 /// The maximum number of values in `centres.tsv`.
 const MAX_EXPORTED_VALUES: usize = 1_000_000;
+/// A run warns if it ends with a larger share of the rows in one cluster, unless it has only a few clusters.
+const MAX_CLUSTER_SHARE: f64 = 0.95;
+const MIN_CLUSTERS_TO_WARN: usize = 4;
 /// The number of features whose centers are updated together, because the totals are stored transposed.
 const TRANSPOSED_FEATURES: usize = 64;
 
@@ -616,6 +619,18 @@ impl Algorithm for Kmeans {
             sums.add("distance", distance);
             sums.add("rows", weight);
         }))
+    }
+
+    fn result_warning(&self, params: &Params) -> Option<String> {
+        let sizes = params.table::<f64>(SIZES).row(0);
+        let share = sizes.iter().copied().fold(0.0, f64::max) / sizes.iter().sum::<f64>();
+        (sizes.len() >= MIN_CLUSTERS_TO_WARN && share > MAX_CLUSTER_SHARE).then(|| {
+            format!(
+                "one of the {} clusters has {:.1}% of the rows; remove outliers and empty rows, scale the data, or try another seed",
+                sizes.len(),
+                100.0 * share
+            )
+        })
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

@@ -1,20 +1,33 @@
 //! The greedy step of k-means++: of several candidate rows, keep the one that lowers the objective most.
+//!
+//! A candidate that would attract almost all rows is chosen only if all would. It merely moves the nearest center of these rows,
+//! as Lloyd's algorithm does anyway, and leaves the other centers almost none. In text, an empty or short document is closer to
+//! nearly every row than any other document is, so it would have the largest gain and end in one huge cluster.
 
 use super::centers::rounding_error;
 use super::{CANDIDATES, CENTERS, RowState, SIZES, TRIAL_STATS};
 use crate::nmf::product::products;
 use dunlin::data::Rows;
 use dunlin::{Block, Params};
+use std::ops::Range;
 
-/// Rows of [`TRIAL_STATS`]: each candidate's row index, its squared norm, and how much it would lower the
-/// objective.
-const ROW_INDEX: usize = 0;
-pub(super) const SQUARED_NORM: usize = 1;
-pub(super) const GAIN: usize = 2;
+/// The row of [`TRIAL_STATS`] with each candidate's squared norm.
+pub(super) const SQUARED_NORM: usize = 0;
+/// Each candidate's row index, until the candidates have been published.
+const ROW_INDEX: usize = 1;
+/// The weight of the rows that each candidate would attract, minus [`MAX_ATTRACTED_SHARE`] of the total. It replaces
+/// [`ROW_INDEX`].
+const EXCESS: usize = 1;
+/// How much each candidate would lower the objective.
+const GAIN: usize = 2;
+/// The rows that [`score_candidates`] adds to.
+pub(super) const SCORES: Range<usize> = EXCESS..GAIN + 1;
 
 /// A distance is recomputed in double precision if its rounding error may exceed this fraction of the row's
 /// current distance.
 const MAX_RELATIVE_ERROR: f64 = 1e-3;
+/// The share of the rows that a candidate may attract. A half would harm data with only a few clusters.
+const MAX_ATTRACTED_SHARE: f64 = 0.75;
 /// Gains within this fraction of each other are ties, so that the order of summation does not decide.
 const TIE_TOLERANCE: f64 = 1e-9;
 
@@ -36,12 +49,17 @@ pub(super) fn publish_candidates(block: &Block, rows: Rows, params: &mut Params,
     }
 }
 
-/// Adds how much each candidate would lower the block's squared distances.
+/// Clears the scores, once the candidates have been published.
+pub(super) fn clear_scores(params: &mut Params) {
+    params.table_mut::<f64>(TRIAL_STATS).row_mut(EXCESS).fill(0.0);
+}
+
+/// Adds the block's part of each candidate's [`SCORES`].
 pub(super) fn score_candidates(block: &Block, rows: Rows, params: &mut Params, local: &RowState) {
     let (candidates, candidate_norms) =
         (params.table::<f32>(CANDIDATES), params.table::<f64>(TRIAL_STATS).row(SQUARED_NORM));
-    let (dots, mut gains) =
-        (products(rows, candidates, candidate_norms.len()), vec![0.0; candidate_norms.len()]);
+    let dots = products(rows, candidates, candidate_norms.len());
+    let (mut gains, mut excesses) = (vec![0.0; candidate_norms.len()], vec![0.0; candidate_norms.len()]);
     let relative_error = f64::from(rounding_error(candidates.rows()));
     for (row, dots) in dots.chunks_exact(candidates.stride()).enumerate().take(rows.count()) {
         let (min_distance, row_norm, weight) =
@@ -58,17 +76,24 @@ pub(super) fn score_candidates(block: &Block, rows: Rows, params: &mut Params, l
                 });
             }
             *gain += weight * (min_distance - distance).max(0.0);
+            let is_attracted = distance < (1.0 - MAX_RELATIVE_ERROR) * min_distance;
+            excesses[trial] += weight * (f64::from(is_attracted) - MAX_ATTRACTED_SHARE);
         }
     }
     let mut trials = params.table_mut::<f64>(TRIAL_STATS);
-    trials.row_mut(GAIN).iter_mut().zip(gains).for_each(|(total, gain)| *total += gain);
+    for (row, scores) in [(GAIN, gains), (EXCESS, excesses)] {
+        trials.row_mut(row).iter_mut().zip(scores).for_each(|(total, score)| *total += score);
+    }
 }
 
 /// Makes the best candidate the center of `cluster` and clears the candidates.
 pub(super) fn select_best_candidate(params: &mut Params, cluster: usize) {
-    let gains = params.table::<f64>(TRIAL_STATS).row(GAIN);
-    let largest = gains.iter().copied().fold(0.0, f64::max);
-    let best = gains.iter().position(|gain| *gain >= (1.0 - TIE_TOLERANCE) * largest).unwrap_or(0);
+    let trials = params.table::<f64>(TRIAL_STATS);
+    let (gains, excesses) = (trials.row(GAIN), trials.row(EXCESS));
+    let all_attract_most = excesses.iter().all(|excess| *excess > 0.0);
+    let mut eligible = (0..gains.len()).filter(|trial| all_attract_most || excesses[*trial] <= 0.0);
+    let largest = eligible.clone().map(|trial| gains[trial]).fold(0.0, f64::max);
+    let best = eligible.find(|trial| gains[*trial] >= (1.0 - TIE_TOLERANCE) * largest).unwrap_or(0);
     let [mut centers, mut candidates] = params.tables_mut::<f32, 2>([CENTERS, CANDIDATES]);
     for feature in 0..candidates.rows() {
         if candidates.row(feature).iter().any(|value| *value != 0.0) {

@@ -207,6 +207,7 @@ pub(super) fn finish_round(model: &Kmeans, params: &mut Params) -> Result<()> {
                 _ => greedy::set_candidates(params, &winners),
             }
         }
+        Phase::Publish(_) if model.trials > 1 => greedy::clear_scores(params),
         Phase::Publish(_) => {}
         Phase::Score(cluster) => greedy::select_best_candidate(params, cluster),
     }

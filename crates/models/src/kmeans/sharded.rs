@@ -4,7 +4,7 @@
 //! its totals from the other lanes, and updates those values. Every epoch ends with an evaluation, which finds the nearest
 //! centers for the next one.
 
-use super::greedy::{GAIN, SQUARED_NORM};
+use super::greedy::{SCORES, SQUARED_NORM};
 use super::init::{self, Phase};
 use super::{
     CANDIDATES, CENTERS, Kmeans, MOVED_FRACTION, NORMS, PROPOSALS, RESEEDS, RowState, SIZES, STATE, TOTALS,
@@ -109,9 +109,7 @@ impl ShardedKmeans {
                 lanes.broadcast_nonzeros(CANDIDATES, 0..model.trials)?;
                 lanes.sum_rows(TRIAL_STATS, SQUARED_NORM..SQUARED_NORM + 1).map(|()| 0..0)?
             }
-            Phase::Score(cluster) => {
-                lanes.sum_rows(TRIAL_STATS, GAIN..GAIN + 1).map(|()| cluster..cluster + 1)?
-            }
+            Phase::Score(cluster) => lanes.sum_rows(TRIAL_STATS, SCORES).map(|()| cluster..cluster + 1)?,
         };
         lanes.tables.iter_mut().try_for_each(|params| init::finish_round(model, params))?;
         if new_centers.is_empty() { Ok(()) } else { update_norms(lanes, new_centers) }
