@@ -245,6 +245,11 @@ def test_implicit_solves_its_normal_equations(tmp_path, is_weighted, is_sharded)
     np.testing.assert_allclose(scores, Q[best] @ user, rtol=1e-3)
 
 
+def test_implicit_warns_if_a_weighted_penalty_leaves_the_users_random():
+    with pytest.warns(RuntimeWarning, match="the first epoch leaves the users random"):
+        dunlin.train("implicit", "sample:ratings", set={"weighted_penalty": True, "regularisation": 0.1}, epochs=1)
+
+
 @pytest.mark.skipif(not EPINIONS.is_dir(), reason=f"{EPINIONS} is absent")
 @pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
 def test_implicit_with_a_weighted_penalty_ranks_well_after_three_epochs():

@@ -96,6 +96,8 @@ pub struct Implicit {
     has_pair_count: bool,
     /// See [`Options::weighted_penalty`].
     is_penalty_weighted: bool,
+    /// Whether the run ends before the users have their first update.
+    keeps_random_users: bool,
     /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
     is_in_memory: bool,
     /// The solver that trains instead of `step` and `end_clock`, if the items are sharded.
@@ -297,7 +299,7 @@ fn diverged() -> Error {
 impl Build<Implicit> for Options {
     fn build(
         &self,
-        &TrainingContext { shape, at_hand: is_in_memory, .. }: &TrainingContext,
+        &TrainingContext { shape, at_hand: is_in_memory, epochs, .. }: &TrainingContext,
     ) -> Result<(Implicit, Plan)> {
         self.check()?;
         if shape.kind != Kind::Ratings {
@@ -316,6 +318,7 @@ impl Build<Implicit> for Options {
             is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
             is_penalty_weighted: self.weighted_penalty,
+            keeps_random_users: self.weighted_penalty && epochs == 1,
             sharded: None,
         };
         if self.shard_features && sparse_sharding::suits(shape) {
@@ -336,6 +339,7 @@ impl Algorithm for Implicit {
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        self.keeps_random_users = false;
         Ok(vec![start.copy_rows(USERS), start.copy_rows(ITEMS)])
     }
 
@@ -503,6 +507,11 @@ impl Algorithm for Implicit {
     }
 
     fn settings_warning(&self, params: &Params) -> Option<String> {
+        if self.keeps_random_users {
+            return Some(
+                "with weighted_penalty, the first epoch leaves the users random; train for longer".into(),
+            );
+        }
         let pairs = Some(self.pair_count(params)).filter(|pairs| *pairs > 0)?;
         let mean_count = self.shape.mean_target * self.shape.entries as f64 / pairs as f64;
         let cg_steps = self.config.cg_steps_warning(mean_count, self.cg_steps);
