@@ -29,6 +29,8 @@ _CANCEL_DELAY = 2.0
 _CANCEL_TIMEOUT = 30.0
 #: The time in seconds that the actors have to finish once the outcome is known. One that waits to rejoin never does.
 _EXIT_TIMEOUT = 10.0
+#: The value of a null key in the name of a ``key=value`` directory. Ray reads it as text.
+_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
 def connect() -> None:
@@ -108,6 +110,19 @@ def worker_tasks(arguments: list[str], variables: dict[str, str], workers: int, 
                     warnings.warn(f"rank {ranks.index(rank) + 1} failed: {error}", RuntimeWarning, stacklevel=1)
 
 
+def _restore_nulls(block: Any) -> Any:
+    """Replaces `_NULL_PARTITION` with null, as Dunlin's own reader does."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    for position, field in enumerate(block.schema if isinstance(block, pa.Table) else []):
+        if field.type in (pa.string(), pa.large_string()):
+            is_null = pc.equal(block[position], _NULL_PARTITION)
+            if pc.any(is_null).as_py():
+                block = block.set_column(position, field.name, pc.if_else(is_null, None, block[position]))
+    return block
+
+
 class _Rank:
     """The actor of one rank. If it or its node fails, Ray may construct it again and repeat the call to `train`."""
 
@@ -124,7 +139,7 @@ class _Rank:
             return
         self._spool = Spool(self._rank, term="block")
         for name, references in self._blocks.items():
-            self._spool.write(name, ((index, ray.get(reference)) for index, reference in references))
+            self._spool.write(name, ((index, _restore_nulls(ray.get(reference))) for index, reference in references))
         if failure := self._spool.failure:
             self._spool.close()
             raise rank_failure(self._rank, describe(failure)) from failure

@@ -119,6 +119,13 @@ def main():
     np.testing.assert_array_equal(dunlin.load("run").table("weights"), expected.table("weights"))
     np.testing.assert_array_equal(run.predict(table), expected.predict(table))
 
+    # Ray reads a null directory key as text.
+    with_nulls = table.set_column(1, "city", pa.array(city, mask=city == "Pune"))
+    pyarrow.parquet.write_to_dataset(with_nulls, "by_city", partition_cols=["city"])
+    run = dunlin.train("logistic", ray.data.read_parquet("by_city"), **options, missing="drop", cluster=dunlin.ray(2))
+    own = dunlin.train("logistic", "by_city", **options, missing="drop")
+    assert run.metrics["train_objective"] == pytest.approx(own.metrics["train_objective"], rel=1e-4)
+
     # Converting pandas blocks takes tasks, which must not wait for the CPUs of the ranks.
     frames = ray.data.from_pandas([table.slice(start, 10).to_pandas() for start in range(0, 600, 10)])
     run = dunlin.train("logistic", frames, **options, cluster=dunlin.ray(2))
