@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import sys
 import warnings
@@ -30,6 +31,8 @@ from .job import Job
 from .local_sgd import LocalSgd
 from .process_group import NAME, ElasticProcessGroup, completed, unsupported
 from .settings import Settings
+
+_LOG = logging.getLogger("dunlin")
 
 
 class Backend:
@@ -62,6 +65,7 @@ class Backend:
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
         _call_before(DistributedDataParallel, "forward", self._before_forward)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
+        _wrap([DistributedDataParallel], "_find_common_rank", self._choose_source)
         if settings.options.interval or settings.compression != "f32":
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
         if settings.options.interval:
@@ -157,6 +161,22 @@ class Backend:
             original(ddp)
         finally:
             self.job.has_data = self.job.is_counted = True
+
+    def _choose_source(self, _: Callable[..., int], ddp: Any, rank: int, is_candidate: bool) -> int:
+        """Return the rank whose state the others adopt within ``ddp.join()``, even if all candidates have failed."""
+        self.job.training.may_be_uneven = True
+        batches = self.job.training.progress.batches
+        priority = [is_candidate, 0 if is_candidate else batches, rank]
+        headers = ddp.process_group.run("the choice of a rank in ddp.join()", list, priority=priority)
+        has_candidate, batches, source = max(header["priority"] for header in headers)
+        if not has_candidate and self.job.group.rank == 0:
+            _LOG.warning(
+                "dunlin: the last rank with data in ddp.join() has failed, so all ranks adopt the weights that rank %d "
+                "had after its %d batches; later steps are lost",
+                source,
+                batches,
+            )
+        return int(source)
 
     def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._local_sgd is not None:

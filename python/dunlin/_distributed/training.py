@@ -36,6 +36,8 @@ class Training:
         self.progress = Progress()
         #: Under local SGD: whether a model that is being trained has run a forward pass since the last optimizer step.
         self.is_mid_step = False
+        #: Whether the script uses ``ddp.join()``, so that the ranks may have different numbers of batches.
+        self.may_be_uneven = False
         #: For each rank, this process's progress when that rank last contributed to the model.
         self._contributions: dict[int, Progress] = {}
 
@@ -71,6 +73,8 @@ class Training:
 
     def describe_skipped(self, rank: int) -> str:
         """Describe the work that the failed `rank` has not contributed, assuming that it equals this process's."""
+        if self.may_be_uneven:
+            return f"the remaining batches of rank {rank} were skipped; with ddp.join(), their number is unknown"
         last, done = self._contributions.get(rank, Progress()), self.progress
         samples = f" (about {done.samples - last.samples} of {done.samples} samples)" if done.samples else ""
         return (
