@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .._parallel.clipping import watch_clipping
-from .._parallel.error_feedback import ErrorFeedback, can_quantize, check_optimizer, mark_as_averaged
+from .._parallel.error_feedback import ErrorFeedback, can_quantize, check_optimizer, check_updates, mark_as_averaged
 from .._parallel.gradients import magnitude
 from .._parallel.group import Header
 from .._parallel.replica import optimized_parameters
@@ -107,6 +107,8 @@ class Compression:
         if self._job.settings.compression == "top":
             for each, part in zip(feedback, gradients.split(sizes), strict=True):
                 each.clipping.record_mean(part)
+            if bucket.is_last():
+                check_updates(self._job.group, list(self._feedback.values()))
         return gradients
 
     def _parameters_of(self, optimizer: Optimizer) -> Iterable[Tensor]:

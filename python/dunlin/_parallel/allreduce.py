@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import buffer_sync, consistency, gradients, state
 from .clipping import watch_clipping
-from .error_feedback import can_quantize, check_optimizer
+from .error_feedback import can_quantize, check_optimizer, check_updates
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap, can_send_early
@@ -343,8 +343,10 @@ class AllReduce(Strategy):
                 "a process has failed or left, which is unsupported while a background thread iterates over "
                 "flock.loader; iterate in the training thread, and pass num_workers= to prefetch"
             )
-        for slot in pending if self.options.transfer == "top" else []:
-            slot.feedback.clipping.record_mean(slot.parameter.grad)
+        if self.options.transfer == "top":
+            for slot in pending:
+                slot.feedback.clipping.record_mean(slot.parameter.grad)
+            check_updates(self.group, [slot.feedback for slot in self.replica.slots])
         self._warn_about_local_buffers(headers)
         self.datasets.compare(headers)
         self._is_admission_due, self._is_between_steps = any(header["admits"] for header in headers), False

@@ -8,7 +8,7 @@ turned off if the script clips gradients; see `clipping`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from math import copysign
 
 import numpy as np
@@ -36,6 +36,16 @@ class ErrorFeedback:
         self.is_unreliable = False
         self.clipping = ClippingDetector()
 
+    @property
+    def has_steps(self) -> bool:
+        """Whether an optimizer has used a gradient."""
+        return self._steps > 0
+
+    @property
+    def is_often_cleared(self) -> bool:
+        """Whether the script has frequently cleared a gradient that no optimizer had used."""
+        return self._discards >= max(_MIN_DISCARDS, _MIN_DISCARD_RATE * self._steps)
+
     def undo_if_discarded(self, gradient: Tensor | None) -> None:
         """Forget the errors since the last step if the parameter's `gradient`, which was averaged, has been cleared."""
         if self.residual is self._at_last_step or not _is_cleared(gradient):
@@ -44,7 +54,7 @@ class ErrorFeedback:
         # Before the first step, it may be a script that updates the parameter without an optimizer.
         if self._steps:
             self.residual = self._at_last_step
-            self.is_unreliable |= self._discards >= max(_MIN_DISCARDS, _MIN_DISCARD_RATE * self._steps)
+            self.is_unreliable |= self.is_often_cleared
 
     def record_step(self) -> None:
         """Note that an optimizer has used the gradient."""
@@ -68,15 +78,16 @@ def can_quantize(group: Group, transfer: str, feedback: Iterable[ErrorFeedback])
                 "clipped gradients",
                 "the script clips gradients, or changes them by a varying factor. The compression 'top' delivers them "
                 "in bursts, which clipping would cut off, so they are sent uncompressed from now on. Use 'int8', or "
-                "turn clipping off (max_grad_norm=0 in Hugging Face's Trainer)",
+                "turn clipping off (max_grad_norm=0 in Hugging Face's Trainer) and scale the loss instead of the "
+                "gradients",
             )
             return False
         if each.is_unreliable:
             group.warn_once(
                 "discarded gradients",
-                "the script clears averaged gradients before an optimizer step uses them, as a GAN does. The "
-                "compression 'top' cannot correct its errors then, so these passes are sent uncompressed. Use 'int8', "
-                "or freeze the parameters whose gradients a pass does not need",
+                "the script clears averaged gradients before an optimizer step uses them, as a GAN or a check that "
+                "skips large gradients does. The compression 'top' cannot correct its errors then, so these passes are "
+                "sent uncompressed. Use 'int8', or freeze the parameters whose gradients a pass does not need",
             )
             return False
     return True
@@ -90,6 +101,18 @@ def check_optimizer(group: Group, optimizer: Optimizer, feedback: Iterable[Error
             f"the compression 'top' is designed for SGD, but the optimizer is {type(optimizer).__name__}. Optimizers "
             "that normalize their updates apply only a part of the delayed gradients, so the model may be worse. "
             "Compare with 'int8'",
+        )
+
+
+def check_updates(group: Group, feedback: Collection[ErrorFeedback]) -> None:
+    """Warn if no optimizer uses the gradients of a model, because only its steps reveal hand-written clipping."""
+    is_observed = any(each.has_steps or each.clipping.is_clipped for each in feedback)
+    if not is_observed and any(each.is_often_cleared for each in feedback):
+        group.warn_once(
+            "updates with top",
+            "no optimizer has used the model's gradients so far. If the script updates the weights by hand or through "
+            "master weights, Dunlin cannot detect hand-written clipping, which would cut off the bursts in which the "
+            "compression 'top' delivers the gradients. Use 'int8' if it clips",
         )
 
 

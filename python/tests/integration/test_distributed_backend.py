@@ -138,6 +138,30 @@ def test_compression_uses_the_divisor_of_ddp_join():
     torch.testing.assert_close(found, launch(in_group, None, uneven_inputs, ranks=2), rtol=0, atol=1e-3)
 
 
+def lose_the_last_rank_with_data(has_buffers):
+    """Return the final parameters, those after this rank's last batch, and the log."""
+    logging.getLogger("dunlin").addHandler(handler := BufferingHandler(100))
+    model = DistributedDataParallel(mlp(nn.BatchNorm1d(16)) if has_buffers else mlp())
+    optimizer = sgd(model)
+    with model.join():
+        for step in range([2, 4, 8][launcher_rank()]):
+            if step == 6:
+                die()
+            train(model, optimizer, [batch(step)])
+        own = parameters(model)
+    return parameters(model), own, handler.buffer
+
+
+@pytest.mark.parametrize("has_buffers", [False, True])
+def test_ddp_join_adopts_the_most_advanced_survivor(has_buffers):
+    (first, _, log), (second, expected, _), _ = launch(
+        in_group, Settings(), lose_the_last_rank_with_data, has_buffers, ranks=3
+    )
+    torch.testing.assert_close([first, second], [expected, expected], rtol=0, atol=0)
+    assert "adopt the weights that rank 1 had after its 4 batches" in log[-2].getMessage()
+    assert "batches of rank 2 were skipped; with ddp.join(), their number is unknown" in log[-1].getMessage()
+
+
 def train_ddp(steps, before_step=None, end=None, width=16):
     """Return the parameters after `end`, and the log."""
     logging.getLogger("dunlin").addHandler(handler := BufferingHandler(100))
@@ -604,7 +628,7 @@ def test_top_compression_keeps_the_gradient_of_a_parameter_that_a_later_pass_ski
 def train_with_cleared_gradients(uses_join):
     """Return the mean weight and the number of warnings for several scripts that should all reach -1."""
     results = {}
-    for script in ("plain", "accumulating", "rare spike", "warm-up", "manual update", "GAN", "gradient surgery"):
+    for script in ("plain", "accumulating", "rare spike", "manual update", "warm-up", "GAN", "gradient surgery"):
         model, steps = nn.Sequential(nn.Linear(99, 1)), 400
         weights = [nn.init.zeros_(weight) for weight in model.parameters()]
         optimizer = torch.optim.SGD(weights, lr=1 / steps)
@@ -650,7 +674,9 @@ def test_top_compression_applies_exactly_the_gradients_that_the_script_uses(uses
     results = launch(*in_backend, train_with_cleared_gradients, uses_join)[0]
     assert results["plain"] == results["rare spike"]
     for script in "plain", "accumulating", "warm-up", "manual update":
-        assert results[script] == (pytest.approx(-0.9, abs=0.1), 0), script  # The rest is still unsent.
+        # Without steps, clipping would go unnoticed. The backend has one group for all scripts, which warns once.
+        warns = script == "manual update" or (script == "warm-up" and uses_join)
+        assert results[script] == (pytest.approx(-0.9, abs=0.1), warns), script  # The rest is still unsent.
     assert results["GAN"] == (pytest.approx(-1, abs=0.02), 1)
     assert results["gradient surgery"][0] == pytest.approx(-1, abs=0.02)
 
@@ -1339,5 +1365,6 @@ def exit_code_of(script):
 
 
 def test_a_script_without_a_process_group_is_an_error(tmp_path):
-    (script := tmp_path / "alone.py").write_text("")
+    # A rank that is still connecting when rank 0 exits would report that failure instead.
+    (script := tmp_path / "alone.py").write_text("import join_support; join_support.await_all_ranks()")
     assert launch(exit_code_of, str(script)) == [2, 2]
