@@ -555,12 +555,8 @@ impl Algorithm for Nmf {
 
     fn settings_warning(&self, _: &Params) -> Option<String> {
         let is_random = self.sharded.as_ref().map_or(self, |solver| &solver.0).initial.is_none();
-        (self.has_warmup() && is_random && self.epochs <= self.warmup).then(|| {
-            format!(
-                "the first {} epochs ignore the penalties; train for longer, or set warmup=0",
-                self.warmup
-            )
-        })
+        (self.has_warmup() && is_random && self.epochs <= self.warmup)
+            .then(|| format!("the first {} epochs ignore the penalties; train for longer", self.warmup))
     }
 
     fn result_warning(&self, params: &Params) -> Option<String> {

@@ -146,9 +146,9 @@ fn multiplicative(
         }
         subtract_products(gram, tile, &mut sums);
         for lane in 0..TILE_ROWS {
-            // The sums are the negated denominators. Clamp them to avoid dividing by 0.
-            let divisor = (-sums[lane]).max(f32::EPSILON);
-            next_tile[k][lane] = tile[k][lane] * (linear_terms[k][lane].max(0.0) / divisor);
+            // The sums are the negated denominators. Tighter limits would shrink the factors of data with small values.
+            let divisor = (-sums[lane]).max(f32::MIN_POSITIVE);
+            next_tile[k][lane] = tile[k][lane] * (linear_terms[k][lane].max(0.0) / divisor).min(f32::MAX);
         }
     }
 }
