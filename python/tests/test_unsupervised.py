@@ -10,6 +10,7 @@ import scipy.sparse
 import scipy.special
 from dunlin.sklearn import NMF, KMeans, LatentDirichletAllocation
 from sklearn import cluster, datasets, decomposition, linear_model, metrics
+from sklearn.exceptions import ConvergenceWarning
 
 DIGITS = datasets.load_digits().data[:300]
 
@@ -41,8 +42,18 @@ def test_kmeans_does_not_start_from_an_empty_document(lanes, columns):
 
 def test_kmeans_warns_if_one_cluster_has_almost_all_rows():
     X = np.vstack([DIGITS, 1000 * DIGITS[:3]])
-    with pytest.warns(RuntimeWarning, match="one of the 4 clusters has 99.0% of the rows; remove outliers"):
+    with pytest.warns(RuntimeWarning, match="one of the 4 clusters has 99.0% of the rows"):
         dunlin.train("kmeans", X, set={"clusters": 4})
+    parent = dunlin.train("kmeans", DIGITS, set={"clusters": 4, "batch": 100})
+    with pytest.warns(RuntimeWarning, match="one of the 4 clusters has 100.0% of the rows"):
+        dunlin.train("kmeans", DIGITS + 1000, parent=parent, epochs=2)
+
+
+@pytest.mark.parametrize("batch", [0, 100])
+def test_kmeans_warns_about_empty_clusters(batch):
+    X = np.tile(DIGITS[:3], (100, 1))
+    with pytest.warns(RuntimeWarning, match="of the 8 clusters are empty"):
+        dunlin.train("kmeans", X, set={"clusters": 8, "start": "random", "batch": batch})
 
 
 @pytest.mark.parametrize("tol", [0.0, 0.5])
@@ -109,6 +120,19 @@ def test_a_penalty_does_not_remove_the_random_start_of_nmf(n_jobs):
 def test_nmf_warns_if_it_ends_before_the_penalty_applies():
     with pytest.warns(RuntimeWarning, match="the first 2 epochs ignore the penalties"):
         dunlin.train("nmf", DIGITS, set={"l1": 1}, epochs=2)
+
+
+@pytest.mark.parametrize("scale", [2.0**-24, 2.0**-40])
+def test_multiplicative_nmf_does_not_depend_on_the_unit(scale):
+    settings = {"components": 6, "solver": "multiplicative", "tolerance": 0}
+    found, expected = (dunlin.train("nmf", X, set=settings).metrics for X in (scale * DIGITS, DIGITS))
+    assert found["relative_error"] == pytest.approx(expected["relative_error"], rel=1e-3)
+
+
+@pytest.mark.parametrize("alpha", [0.0, 0.01])
+def test_nmf_estimator_warns_at_max_iter(alpha):
+    with pytest.warns(ConvergenceWarning, match="NMF has not converged after max_iter=4"):
+        NMF(6, alpha_W=alpha, max_iter=4).fit(DIGITS)
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")

@@ -116,8 +116,10 @@ const MAX_ELEMENTS: usize = 1 << 28;
 /// The maximum number of values in `centres.tsv`.
 const MAX_EXPORTED_VALUES: usize = 1_000_000;
 /// A run warns if it ends with a larger share of the rows in one cluster, unless it has only a few clusters.
-const MAX_CLUSTER_SHARE: f64 = 0.95;
+const MAX_CLUSTER_PERCENT: f64 = 95.0;
 const MIN_CLUSTERS_TO_WARN: usize = 4;
+/// With fewer rows, uneven and empty clusters are to be expected.
+const MIN_ROWS_PER_CLUSTER_TO_WARN: usize = 10;
 /// The number of features whose centers are updated together, because the totals are stored transposed.
 const TRANSPOSED_FEATURES: usize = 64;
 
@@ -246,6 +248,16 @@ impl Kmeans {
         distances(rows, row..row + 1, &center, |_, distance| {
             propose(params, unit.lane, 0, distance, unit.block.first_row + row);
         });
+    }
+
+    /// Returns the cluster sizes without those that mini-batch training has started from.
+    fn assigned_sizes(&self, params: &Params) -> Vec<f64> {
+        let initial = |cluster: usize| match self.config.batch {
+            0 => 0.0,
+            _ => self.initial_sizes.get(cluster).map_or(1.0, |size| size.max(1.0)),
+        };
+        let sizes = params.table::<f64>(SIZES).row(0).iter().enumerate();
+        sizes.map(|(cluster, size)| size - initial(cluster)).collect()
     }
 
     /// Returns each cluster's row count in the totals.
@@ -622,13 +634,23 @@ impl Algorithm for Kmeans {
     }
 
     fn result_warning(&self, params: &Params) -> Option<String> {
-        let sizes = params.table::<f64>(SIZES).row(0);
-        let share = sizes.iter().copied().fold(0.0, f64::max) / sizes.iter().sum::<f64>();
-        (sizes.len() >= MIN_CLUSTERS_TO_WARN && share > MAX_CLUSTER_SHARE).then(|| {
+        let sizes = self.assigned_sizes(params);
+        let (clusters, total) = (sizes.len(), sizes.iter().sum::<f64>());
+        let percent = 100.0 * sizes.iter().copied().fold(0.0, f64::max) / total;
+        let empty = sizes.iter().filter(|size| **size == 0.0).count();
+        if total == 0.0 || self.rows < MIN_ROWS_PER_CLUSTER_TO_WARN * clusters {
+            return None;
+        }
+        if clusters >= MIN_CLUSTERS_TO_WARN && percent > MAX_CLUSTER_PERCENT {
+            let unit = if self.is_weighted { "weight" } else { "rows" };
+            return Some(format!(
+                "one of the {clusters} clusters has {percent:.1}% of the {unit}; if that is unexpected, remove outliers and \
+                 empty rows, scale the data, or start from other centers"
+            ));
+        }
+        (empty > 0).then(|| {
             format!(
-                "one of the {} clusters has {:.1}% of the rows; remove outliers and empty rows, scale the data, or try another seed",
-                sizes.len(),
-                100.0 * share
+                "{empty} of the {clusters} clusters are empty; start from k-means++, or use fewer clusters"
             )
         })
     }
