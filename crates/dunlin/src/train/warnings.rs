@@ -3,6 +3,7 @@
 use crate::Shape;
 use crate::algorithm::StrategyKind;
 use crate::data::LabelKind;
+use crate::evaluation::{Evaluation, Score};
 use crate::model::Model;
 use crate::run::Run;
 use crate::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome};
@@ -106,4 +107,20 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
     };
     let fix = schedule_advice(run).unwrap_or(fix);
     Some(Event::Warning { text: format!("{text}; the model may be far from the optimum: {fix}") })
+}
+
+/// Returns a warning if a model that has had its default number of epochs is worse than its own baseline by every metric.
+pub(super) fn baseline_warning(model: &Model, epochs: usize, evaluation: &Evaluation) -> Option<Event> {
+    let is_worse = |Score { name, value, baseline }: &Score| {
+        let note =
+            ["test", "heldout"].iter().find_map(|prefix| model.details.metric(&format!("{prefix}_{name}")));
+        note.is_some_and(|note| if note.higher_is_better() { value < baseline } else { value > baseline })
+    };
+    let Score { name, value, baseline } = evaluation.metrics.first()?;
+    let text = format!(
+        "the held-out {name} is {value:.4}, but {baseline:.4} for a baseline that {}; the model may overfit, so try a stronger \
+         penalty or a smaller model",
+        evaluation.baseline
+    );
+    (epochs >= model.epochs && evaluation.metrics.iter().all(is_worse)).then_some(Event::Warning { text })
 }

@@ -13,6 +13,7 @@ use crate::train::evaluation::{assemble_for_held_out, measure_held_out};
 use crate::train::observer::Observer;
 use crate::train::state::TrainingState;
 use crate::train::tables::has_replicas;
+use crate::train::warnings::baseline_warning;
 use crate::{Result, Sums};
 use dunlin_comm::{Buffer, Message};
 
@@ -113,6 +114,11 @@ fn compare_with_baseline(
             test: compare(test, str::to_string),
             validation: compare(validation, validation_name),
         };
+        let preferred = evaluation.validation.as_ref().or(evaluation.test.as_ref());
+        let (model, epochs) = (state.algorithm.model(), state.position.epochs);
+        if let Some(event) = preferred.and_then(|preferred| baseline_warning(&model, epochs, preferred)) {
+            state.observer.event(&event);
+        }
         state.observer.evaluated(evaluation);
     }
     Ok(())
