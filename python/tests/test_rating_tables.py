@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import subprocess
 from pathlib import Path
 
 import dunlin
@@ -91,6 +92,37 @@ def test_table_trains_like_its_file_and_test_tuples_use_its_ids(ratings):
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error:the ratings depend")
+def test_sorting_a_file_by_rating_does_not_bias_mf(tmp_path):
+    random = np.random.default_rng(0)
+    users, items, values = (random.integers(bound, size=120_000) for bound in (100, 100_000, 5))
+    table = pd.DataFrame({"user": users, "item": [f"i{item}" for item in items], "rating": 1 + values})
+    train, test = table[:110_000], table[110_000:]
+    test = test[test["item"].isin(train["item"])]
+    for name, rows in {"shuffled": train, "sorted": train.sort_values("rating"), "test": test}.items():
+        rows.to_csv(tmp_path / f"{name}.csv", index=False)
+
+    def rmse(name, lanes):
+        return dunlin.train("mf", tmp_path / f"{name}.csv", tmp_path / "test.csv", lanes=lanes).metrics["test_rmse"]
+
+    assert rmse("sorted", 1) == pytest.approx(rmse("shuffled", 1), rel=0.005)
+    assert rmse("shuffled", 3) == pytest.approx(rmse("shuffled", 1), rel=0.005)
+    with pytest.warns(RuntimeWarning, match="the ratings depend on the order of the items"):
+        rmse("sorted", 3)
+
+
+@pytest.mark.parametrize(("penalty", "warns"), [(0.01, True), (15, False)])
+def test_implicit_warns_if_it_ranks_worse_than_popularity(tmp_path, penalty, warns):
+    random = np.random.default_rng(0)
+    tastes, popularity = np.arange(1000) % 2, 1 / np.arange(1, 101)
+    items = [100 * taste + random.choice(100, 10, replace=False, p=popularity / popularity.sum()) for taste in tastes]
+    pairs = pd.DataFrame({"user": np.repeat(range(1000), 10), "item": np.concatenate(items)})
+    pairs.to_csv(tmp_path / "pairs.csv", index=False)
+    command = ["dunlin", "train", "implicit", "--train=pairs.csv", "--validation=0.2", "--out=run", "--quiet"]
+    run = subprocess.run([*command, f"--set=regularisation={penalty}"], cwd=tmp_path, capture_output=True, check=True)
+    assert (b"for a baseline that recommends the items with the most users" in run.stderr) == warns
+
+
 def test_ids_in_a_table_may_contain_separators():
     df = pd.DataFrame({"user": [" a", "b ", "#c"], "item": ["x;1;2;3", "y;1;2;3", "z;2;3;4"], "rating": [1, 3, 5]})
     assert dunlin.train("mf", df).predict((df.user, df.item)).argsort().tolist() == [0, 1, 2]

@@ -25,6 +25,7 @@ pub(crate) mod als;
 mod damping;
 mod details;
 mod dot;
+mod item_trend;
 mod kernel;
 mod predict;
 mod settings;
@@ -97,6 +98,8 @@ pub struct Mf {
     staleness_warning: OnceLock<Option<&'static str>>,
     /// The items' learning rate multipliers, if the survey has found that any are needed.
     multipliers: OnceLock<Multipliers>,
+    /// The number of lanes, if the survey has found that the ratings depend on the items' indices; see `item_trend.rs`.
+    lanes_with_trend: OnceLock<usize>,
 }
 
 impl Mf {
@@ -258,6 +261,7 @@ impl Build<Mf> for Options {
             staleness_warning: OnceLock::new(),
             concurrent_clocks: concurrent_clocks(context),
             multipliers: OnceLock::new(),
+            lanes_with_trend: OnceLock::new(),
         };
         let plan = model.plan(lanes);
         Ok((model, plan))
@@ -290,6 +294,9 @@ impl Algorithm for Mf {
         if self.config.solver == Solver::Als {
             return Ok(1);
         }
+        if item_trend::is_strong(data, self.items, self.rating_count, self.mean)? {
+            self.lanes_with_trend.get_or_init(|| data.lanes);
+        }
         let (rate, mut clocks, mut max_rate_sum) = (self.config.rate_at(0), 1, f64::INFINITY);
         if !self.rotates && data.lanes > 1 {
             clocks = self.required_clocks(data)?;
@@ -319,7 +326,7 @@ impl Algorithm for Mf {
     ///
     /// If the tables fit in the cache, dot-product latency is the bottleneck, and consecutive ratings that
     /// share a row would stall each other, so each group is shuffled. Otherwise memory is the bottleneck,
-    /// so each group is sorted by item.
+    /// so each group is sorted by item, unless that would also sort it by rating.
     fn arrange(&self, block: &mut Block, seed: u64) {
         if self.config.solver == Solver::Als {
             return;
@@ -337,7 +344,7 @@ impl Algorithm for Mf {
         while let Some(group) = rest.first().copied().map(group_of) {
             let run;
             (run, rest) = rest.split_at_mut(rest.partition_point(|index| group_of(*index) == group).max(1));
-            if fits_in_cache {
+            if fits_in_cache || self.lanes_with_trend.get().is_some() {
                 rng.shuffle(run);
             } else {
                 sort_indices(run, &ratings.items);
@@ -375,7 +382,13 @@ impl Algorithm for Mf {
     }
 
     fn settings_warning(&self, _: &Params) -> Option<String> {
-        let warnings = [self.scale_warning.as_deref(), self.staleness_warning.get().copied().flatten()];
+        // Rotating row blocks are ranges of items, so shuffling cannot remove the trend between them.
+        let keeps_trend = self.rotates && self.lanes_with_trend.get().is_some_and(|lanes| *lanes > 1);
+        let warnings = [
+            self.scale_warning.as_deref(),
+            self.staleness_warning.get().copied().flatten(),
+            keeps_trend.then_some(item_trend::WARNING),
+        ];
         warnings.into_iter().flatten().map(String::from).reduce(|first, second| format!("{first}; {second}"))
     }
 
