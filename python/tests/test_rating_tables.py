@@ -92,7 +92,6 @@ def test_table_trains_like_its_file_and_test_tuples_use_its_ids(ratings):
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.filterwarnings("error:the ratings depend")
 def test_sorting_a_file_by_rating_does_not_bias_mf(tmp_path):
     random = np.random.default_rng(0)
     users, items, values = (random.integers(bound, size=120_000) for bound in (100, 100_000, 5))
@@ -123,6 +122,7 @@ def test_implicit_warns_if_it_ranks_worse_than_popularity(tmp_path, penalty, war
     assert (b"for a baseline that recommends the items with the most users" in run.stderr) == warns
 
 
+@pytest.mark.filterwarnings("error")
 def test_ids_in_a_table_may_contain_separators():
     df = pd.DataFrame({"user": [" a", "b ", "#c"], "item": ["x;1;2;3", "y;1;2;3", "z;2;3;4"], "rating": [1, 3, 5]})
     assert dunlin.train("mf", df).predict((df.user, df.item)).argsort().tolist() == [0, 1, 2]
