@@ -12,6 +12,11 @@ from torch import Tensor
 _CHUNK_ELEMENTS = 1 << 20
 
 
+def magnitude(tensor: Tensor) -> float:
+    """Returns the largest absolute value, or NaN if there is one."""
+    return float(tensor.detach().abs().max()) if tensor.numel() else 0.0
+
+
 def synthetic_values(like: Tensor, seed: int = 0) -> Tensor:
     """Returns values in [-1, 1) that are the same on every platform."""
     values = torch.from_numpy(np.random.default_rng(seed).random(like.numel(), np.float32))

@@ -130,7 +130,7 @@ pub struct Kmeans {
     trials: usize,
     tolerance: f64,
     initial_centers: Option<Vec<Vec<f32>>>,
-    /// The cluster sizes of a parent, which weight its centers against new mini-batches.
+    /// The cluster sizes of a parent, raised to at least 1, which weight its centers against new mini-batches.
     initial_sizes: Vec<f64>,
     rows: usize,
     features: usize,
@@ -254,7 +254,7 @@ impl Kmeans {
     fn assigned_sizes(&self, params: &Params) -> Vec<f64> {
         let initial = |cluster: usize| match self.config.batch {
             0 => 0.0,
-            _ => self.initial_sizes.get(cluster).map_or(1.0, |size| size.max(1.0)),
+            _ => self.initial_sizes.get(cluster).copied().unwrap_or(1.0),
         };
         let sizes = params.table::<f64>(SIZES).row(0).iter().enumerate();
         sizes.map(|(cluster, size)| size - initial(cluster)).collect()
@@ -417,7 +417,8 @@ impl Algorithm for Kmeans {
             start.shifts().iter().for_each(|(feature, shift)| center[*feature] -= *shift as f32);
         }
         self.initial_centers = Some(centers);
-        self.initial_sizes = start.params().table::<f64>(SIZES).row(0).to_vec();
+        self.initial_sizes =
+            start.params().table::<f64>(SIZES).row(0).iter().map(|size| size.max(1.0)).collect();
         match self.sharded.take() {
             // The parent's centers may have features that no lane uses.
             Some(solver) => *plan = self.plan(solver.lanes),

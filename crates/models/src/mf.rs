@@ -84,6 +84,7 @@ pub struct Mf {
     /// The rating scale s.
     unit: f32,
     scale_warning: Option<String>,
+    lanes: usize,
     /// Whether item rows rotate between lanes.
     rotates: bool,
     /// Whether the ratings are in memory, so that indices of them may be too.
@@ -98,17 +99,17 @@ pub struct Mf {
     staleness_warning: OnceLock<Option<&'static str>>,
     /// The items' learning rate multipliers, if the survey has found that any are needed.
     multipliers: OnceLock<Multipliers>,
-    /// The number of lanes, if the survey has found that the ratings depend on the items' indices; see `item_trend.rs`.
-    lanes_with_trend: OnceLock<usize>,
+    /// Whether the survey has found that the ratings depend on the items' indices; see `item_trend.rs`.
+    has_item_trend: OnceLock<bool>,
 }
 
 impl Mf {
-    fn plan(&self, lanes: usize) -> Plan {
+    fn plan(&self) -> Plan {
         let mut plan = Plan { keeps_to_its_features: true, ..Plan::new(self.specs().into()) };
         if self.config.solver == Solver::Als {
             let width = self.layout().width();
             plan.tables.push(TableSpec::new("item_sums", self.items, width + 1).working());
-            if self.rotates && lanes > 1 {
+            if self.rotates && self.lanes > 1 {
                 plan.local_bytes = 4.0 * self.users as f64 * width as f64;
             }
         }
@@ -253,6 +254,7 @@ impl Build<Mf> for Options {
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             scale_warning: config.scale_warning(shape),
+            lanes,
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
             first_epoch: 0,
@@ -261,9 +263,9 @@ impl Build<Mf> for Options {
             staleness_warning: OnceLock::new(),
             concurrent_clocks: concurrent_clocks(context),
             multipliers: OnceLock::new(),
-            lanes_with_trend: OnceLock::new(),
+            has_item_trend: OnceLock::new(),
         };
-        let plan = model.plan(lanes);
+        let plan = model.plan();
         Ok((model, plan))
     }
 }
@@ -294,9 +296,8 @@ impl Algorithm for Mf {
         if self.config.solver == Solver::Als {
             return Ok(1);
         }
-        if item_trend::is_strong(data, self.items, self.rating_count, self.mean)? {
-            self.lanes_with_trend.get_or_init(|| data.lanes);
-        }
+        let has_item_trend = item_trend::is_strong(data, self.items, self.rating_count, self.mean)?;
+        self.has_item_trend.get_or_init(|| has_item_trend);
         let (rate, mut clocks, mut max_rate_sum) = (self.config.rate_at(0), 1, f64::INFINITY);
         if !self.rotates && data.lanes > 1 {
             clocks = self.required_clocks(data)?;
@@ -344,7 +345,7 @@ impl Algorithm for Mf {
         while let Some(group) = rest.first().copied().map(group_of) {
             let run;
             (run, rest) = rest.split_at_mut(rest.partition_point(|index| group_of(*index) == group).max(1));
-            if fits_in_cache || self.lanes_with_trend.get().is_some() {
+            if fits_in_cache || self.has_item_trend.get() == Some(&true) {
                 rng.shuffle(run);
             } else {
                 sort_indices(run, &ratings.items);
@@ -383,7 +384,7 @@ impl Algorithm for Mf {
 
     fn settings_warning(&self, _: &Params) -> Option<String> {
         // Rotating row blocks are ranges of items, so shuffling cannot remove the trend between them.
-        let keeps_trend = self.rotates && self.lanes_with_trend.get().is_some_and(|lanes| *lanes > 1);
+        let keeps_trend = self.rotates && self.lanes > 1 && self.has_item_trend.get() == Some(&true);
         let warnings = [
             self.scale_warning.as_deref(),
             self.staleness_warning.get().copied().flatten(),

@@ -16,9 +16,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from .._parallel.clipping import watch_clipping
 from .._parallel.error_feedback import ErrorFeedback, can_quantize, check_optimizer, check_updates, mark_as_averaged
-from .._parallel.gradients import magnitude
 from .._parallel.group import Header
 from .._parallel.replica import optimized_parameters
+from .._tensor_summary import magnitude
 from .job import Job
 from .process_group import ElasticProcessGroup
 

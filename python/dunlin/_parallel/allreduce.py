@@ -185,8 +185,9 @@ class AllReduce(Strategy):
         for slot in self.replica.slots_of(optimizer):
             slot.is_averaged, slot.autograd_result = False, None
             slot.feedback.record_step()
-            slot.feedback.clipping.after_step(slot.parameter.grad, optimizer)
         if self.options.transfer == "top":
+            for slot in self.replica.slots_of(optimizer):
+                slot.feedback.clipping.after_step(slot.parameter.grad, optimizer)
             check_optimizer(self.group, optimizer, (slot.feedback for slot in self.replica.slots_of(optimizer)))
         if self.steps >= self._next_check:
             self._compute_checksums()
@@ -289,8 +290,9 @@ class AllReduce(Strategy):
                         "because it sees local gradients; clip after a backward() outside no_sync(), such as "
                         "torch.autograd.backward(parameters, gradients)",
                     )
-        for slot in self.replica.slots_of(optimizer):
-            slot.feedback.clipping.before_step(slot.parameter.grad)
+        if self.options.transfer == "top":
+            for slot in self.replica.slots_of(optimizer):
+                slot.feedback.clipping.before_step(slot.parameter.grad)
 
     def _average(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:
         """Average the `pending` gradients, and return the headers of the contributors."""

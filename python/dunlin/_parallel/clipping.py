@@ -22,6 +22,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._tensor_summary import magnitude
+
 #: The functions of ``torch.nn.utils`` that clip, each with the name of its second argument, the threshold.
 _FUNCTIONS = {"clip_grad_norm_": "max_norm", "clip_grads_with_norm_": "max_norm", "clip_grad_value_": "clip_value"}
 #: A factor varies if it has changed this many times, and at least this often per step. That of `GradScaler` does not.
@@ -88,9 +90,9 @@ class ClippingDetector:
 
 def _peak(gradient: Tensor | None) -> float:
     """Return the largest absolute value of a dense gradient, or 0 if it has no finite one."""
-    if gradient is None or gradient.layout != torch.strided or not gradient.numel():
+    if gradient is None or gradient.layout != torch.strided:
         return 0.0
-    peak = float(gradient.detach().abs().max())
+    peak = magnitude(gradient)
     return peak if peak < inf else 0.0
 
 

@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._tensor_summary import magnitude
 from .._torch_state import dumps, loads
 from .error_feedback import mark_as_averaged
 from .group import Group, Header, Segment
@@ -33,11 +34,6 @@ def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
         count += _value_count(slot)
     if bucket:
         yield bucket
-
-
-def magnitude(gradient: Tensor) -> float:
-    """Return the largest absolute value, or NaN if there is one."""
-    return float(gradient.detach().abs().max()) if gradient.numel() else 0.0
 
 
 def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Header:

@@ -2,6 +2,7 @@
 
 use crate::Shape;
 use crate::algorithm::StrategyKind;
+use crate::algorithm::metadata::validation_name;
 use crate::data::LabelKind;
 use crate::evaluation::{Evaluation, Score};
 use crate::model::Model;
@@ -112,8 +113,7 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
 /// Returns a warning if a model that has had its default number of epochs is worse than its own baseline by every metric.
 pub(super) fn baseline_warning(model: &Model, epochs: usize, evaluation: &Evaluation) -> Option<Event> {
     let is_worse = |Score { name, value, baseline }: &Score| {
-        let note =
-            ["test", "heldout"].iter().find_map(|prefix| model.details.metric(&format!("{prefix}_{name}")));
+        let note = model.details.metric(&validation_name(name));
         note.is_some_and(|note| if note.higher_is_better() { value < baseline } else { value > baseline })
     };
     let Score { name, value, baseline } = evaluation.metrics.first()?;

@@ -190,7 +190,7 @@ pub(super) fn finish_round(model: &Kmeans, params: &mut Params) -> Result<()> {
                 write_center(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
             }
             for (cluster, size) in model.initial_sizes.iter().enumerate() {
-                params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = size.max(1.0);
+                params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = *size;
             }
         }
         Phase::Propose(distinct_rows) => {
