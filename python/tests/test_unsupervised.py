@@ -262,10 +262,13 @@ def test_nmf_stays_at_a_custom_optimum():
     np.testing.assert_allclose(found.components_, expected.components_, atol=1e-2)
 
 
+@pytest.mark.filterwarnings("error")
 def test_lda_honors_its_stopping_arguments():
     def fit(**arguments):
         return LatentDirichletAllocation(3, max_iter=9, evaluate_every=3, random_state=0, **arguments).fit(DIGITS)
 
+    with pytest.warns(ConvergenceWarning, match="LatentDirichletAllocation has not converged after max_iter=9"):
+        fit(perp_tol=1e-9)
     full = fit(perp_tol=0)
     assert fit(perp_tol=1e3).n_iter_ < full.n_iter_ == 9
     one_round = fit(perp_tol=0, max_doc_update_iter=1).components_

@@ -72,7 +72,7 @@ class Estimator(BaseEstimator):
         data: Any,
         settings: dict[str, Any],
         seed: int | None = None,
-        callbacks: tuple[Callback, ...] = (),
+        has_converged: Callback | None = None,
         eval_every: int = 1,
         parent: Model | None = None,
         epochs: int | None = None,
@@ -81,6 +81,7 @@ class Estimator(BaseEstimator):
     ) -> Model:
         """Trains from scratch or from `parent`, for at most `epochs` epochs, which defaults to `max_iter`.
 
+        `has_converged` is a convergence test for a model whose settings disable its own.
         The first `setup_epochs` only prepare the first iteration, and count toward neither that limit nor `n_iter_`.
         `batches` is the number of mini-batches per epoch.
         """
@@ -101,13 +102,13 @@ class Estimator(BaseEstimator):
             epochs=limit + setup_epochs if limit is not None and limit > 0 else limit,
             seed=self._seeds()[0] if seed is None else seed,
             settings=settings,
-            callbacks=list(callbacks),
+            callbacks=[has_converged] if has_converged else [],
             verbose=bool(self.verbose),
             eval_every=eval_every,
             parent=None if parent is None else _core.Parent.of(parent._core),
         )
         iterations = run.epochs - setup_epochs
-        if run.reason == "epochs_used_up":
+        if run.reason == "epochs_used_up" or (has_converged and run.reason == "epochs"):
             text = f"{type(self).__name__} has not converged after max_iter={iterations} passes over the data"
             if advice := convergence_advice(run):
                 text += f"; {translate(advice)}"

@@ -10,7 +10,6 @@ import numpy as np
 import sklearn.decomposition
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, TransformerMixin
-from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_array, check_random_state
 from sklearn.utils.extmath import randomized_svd, safe_sparse_dot
 from sklearn.utils.validation import check_is_fitted
@@ -92,14 +91,12 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         settings["tolerance"] = self.tol if is_penalized else 0
         errors: list[float] = []
 
-        def is_done(evaluation: dict[str, Any]) -> bool:
+        def has_converged(evaluation: dict[str, Any]) -> bool:
             errors.append(evaluation["metrics"]["train_objective"])
             return len(errors) > 2 and abs(errors[-2] - errors[-1]) < self.tol * errors[1]
 
-        self._model = self._train("nmf", X, settings, callbacks=() if is_penalized else (is_done,))
-        if self._model.reason == "epochs" and self.tol > 0:
-            text = f"NMF has not converged after max_iter={self.max_iter} passes over the data"
-            warnings.warn(text, ConvergenceWarning, stacklevel=2)
+        test = has_converged if self.tol > 0 and not is_penalized else None
+        self._model = self._train("nmf", X, settings, has_converged=test)
         self.components_ = self._model.table("components").T.astype(np.float64)
         self.n_components_ = settings["components"]
         weights = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)

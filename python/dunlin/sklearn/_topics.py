@@ -102,10 +102,10 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
             perplexities.append(float(np.exp(-evaluation["metrics"]["train_bound_per_token"])))
             return len(perplexities) > 1 and abs(perplexities[-1] - perplexities[-2]) < self.perp_tol
 
-        callbacks = (has_converged,) if self.evaluate_every > 0 else ()
+        test = has_converged if self.evaluate_every > 0 and self.perp_tol > 0 else None
         batches = math.ceil(X.shape[0] / self.batch_size) if is_online else None
         eval_every = max(1, self.evaluate_every)
-        self._model = self._train("lda-vb", X, settings, callbacks=callbacks, eval_every=eval_every, batches=batches)
+        self._model = self._train("lda-vb", X, settings, has_converged=test, eval_every=eval_every, batches=batches)
         self.components_ = self._model.table("lambda").T.astype(np.float64)
         self.n_batch_iter_ = 1 + self.n_iter_ * (batches or 1)
         return self
