@@ -122,6 +122,20 @@ def test_implicit_warns_if_it_ranks_worse_than_popularity(tmp_path, penalty, war
     assert (b"for a baseline that recommends the items with the most users" in run.stderr) == warns
 
 
+@pytest.mark.filterwarnings("ignore:.*not seen in training")
+def test_default_implicit_recommends_bestsellers_to_short_baskets():
+    random, popularity = np.random.default_rng(0), 1 / np.arange(1, 2001)
+    items = random.choice(2000, 60_000, p=popularity / popularity.sum())
+    pairs = pd.DataFrame({"user": np.arange(60_000) // 8, "item": items}).drop_duplicates()
+    test = pairs.groupby("user").tail(1)
+    train = pairs.drop(test.index)
+    seen = train.groupby("user")["item"].agg(set)
+    bestsellers = [[item for item in range(20) if item not in seen[user]][:10] for user in test["user"]]
+    expected = np.mean([item in top for item, top in zip(test["item"], bestsellers, strict=True)])
+    assert dunlin.train("implicit", train, test).metrics["test_recall"] > 0.9 * expected
+    assert dunlin.train("implicit", train, test, set={"density": "pairs"}).metrics["test_recall"] < 0.5 * expected
+
+
 @pytest.mark.filterwarnings("error")
 def test_ids_in_a_table_may_contain_separators():
     df = pd.DataFrame({"user": [" a", "b ", "#c"], "item": ["x;1;2;3", "y;1;2;3", "z;2;3;4"], "rating": [1, 3, 5]})

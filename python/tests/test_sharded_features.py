@@ -267,6 +267,23 @@ def test_implicit_counts_the_pairs_of_all_workers(tmp_path):
     assert model.table("pairs").item() == counts().nnz
 
 
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("density", ["per_item", "pairs"])
+def test_automatic_penalty_of_implicit_matches_its_formula(tmp_path, density, is_sharded):
+    train, users = write_interactions(tmp_path / "train.csv"), counts().getnnz(axis=0).astype(float)
+    pairs = users.sum()
+    uniform = min(np.sqrt(pairs / ROWS) + np.sqrt(pairs / COLUMNS), pairs / np.sqrt(ROWS * COLUMNS) / 4)
+    skew = np.sqrt(np.average(users * (1 - users / ROWS), weights=users) - users.mean())
+    assert skew > 1.5 * uniform
+
+    def fit(**settings):
+        settings.update(rank=4, alpha=3, shard_features=is_sharded)
+        return dunlin.train("implicit", train, set=settings, lanes=3, workers=2, epochs=2).table("items")
+
+    expected = fit(regularisation=2 * (skew if density == "per_item" else uniform))
+    np.testing.assert_allclose(fit(density=density), expected, atol=1e-5)
+
+
 @pytest.mark.filterwarnings("ignore:the mean count")
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("count", [1e18, 1e30])

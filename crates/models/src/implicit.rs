@@ -30,6 +30,7 @@
 //! For large catalogs, `implicit/sharded.rs` takes the same steps, but divides the items among the lanes.
 
 mod details;
+mod penalty;
 mod rows;
 mod settings;
 mod sharded;
@@ -49,11 +50,13 @@ use dunlin::sharding::DynSharded;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
+use penalty::PairStatistics;
+pub(crate) use penalty::Penalty;
 use rows::{CountLists, PaddedRows};
 use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
-pub(crate) use settings::{Options, Penalty};
+pub(crate) use settings::Options;
 use sharded::ShardedImplicit;
 use solve::{ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
 use std::borrow::Cow;
@@ -75,6 +78,8 @@ const USER_GRAM: usize = 5;
 /// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same
 /// λ.
 const PAIR_COUNT: usize = 6;
+/// Likewise, the [skew](penalty) of the items.
+const SKEW: usize = 7;
 
 /// The number of items that are updated together. The copies of their rows stay in the CPU cache.
 const UPDATED_ITEMS: usize = 128;
@@ -92,8 +97,10 @@ pub struct Implicit {
     /// `--clocks-per-epoch` may override it.
     cg_steps: usize,
     has_explicit_steps: bool,
-    /// Whether the table [`PAIR_COUNT`] exists.
-    has_pair_count: bool,
+    /// What λ depends on, or [`Density::Lines`] if it is explicit.
+    density: Density,
+    /// The result of the survey, which the run copies to the tables [`PAIR_COUNT`] and [`SKEW`].
+    surveyed: OnceLock<PairStatistics>,
     /// See [`Options::weighted_penalty`].
     is_penalty_weighted: bool,
     /// Whether the run ends before the users have their first update.
@@ -130,31 +137,76 @@ impl Implicit {
             TableSpec::new("item_along", working_rows, rank).working(),
             TableSpec::new("user_gram", rank, rank).axis(Axis::Whole).working(),
         ];
-        if self.has_pair_count {
-            tables.push(TableSpec::new("pairs", 1, 1).axis(Axis::Whole).element(Type::F64));
-        }
+        let scalar = |name| TableSpec::new(name, 1, 1).axis(Axis::Whole).element(Type::F64);
+        tables.extend((self.density != Density::Lines).then(|| scalar("pairs")));
+        tables.extend((self.density == Density::PerItem).then(|| scalar("skew")));
         Plan { in_parts: true, ..Plan::new(tables) }
     }
 
     /// Returns the weights of the L2 penalty.
     pub(crate) fn penalty(&self, params: &Params) -> Penalty {
-        self.penalty_for(self.pair_count(params))
-    }
-
-    fn penalty_for(&self, pair_count: usize) -> Penalty {
-        let lambda = self.config.penalty(&self.shape, pair_count);
+        let lambda = match self.config.regularisation {
+            0.0 => self.statistics(params).lambda(&self.shape, self.config.alpha) as f32,
+            explicit => explicit as f32,
+        };
         match self.is_penalty_weighted {
             true => Penalty { per_row: 0.0, per_pair: lambda },
             false => Penalty { per_row: lambda, per_pair: 0.0 },
         }
     }
 
-    fn pair_count(&self, params: &Params) -> usize {
-        if self.has_pair_count {
-            params.table::<f64>(PAIR_COUNT).row(0)[0] as usize
-        } else {
-            self.shape.entries
+    fn statistics(&self, params: &Params) -> PairStatistics {
+        let read = |table| params.table::<f64>(table).row(0)[0];
+        match self.density {
+            Density::Lines => PairStatistics::of_lines(&self.shape),
+            Density::Pairs => PairStatistics { pairs: read(PAIR_COUNT), skew: 0.0 },
+            Density::PerItem => PairStatistics { pairs: read(PAIR_COUNT), skew: read(SKEW) },
         }
+    }
+
+    /// Writes the tables that [`Implicit::statistics`] reads. A library's own training loop may skip the survey.
+    fn store_statistics(&self, params: &mut Params) {
+        let PairStatistics { pairs, skew } =
+            self.surveyed.get().copied().unwrap_or_else(|| PairStatistics::of_lines(&self.shape));
+        if self.density != Density::Lines {
+            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = pairs;
+        }
+        if self.density == Density::PerItem {
+            params.table_mut::<f64>(SKEW).row_mut(0)[0] = skew;
+        }
+    }
+
+    fn survey_pairs(&self, data: &mut Survey) -> Result<PairStatistics> {
+        let add = |counts: &mut Vec<u32>, block: &Block| {
+            // `begin` reports an invalid block.
+            if self.check_block(block).is_ok() {
+                let cache = BlockCounts::default();
+                self.count_lists(USERS, block, &cache)
+                    .ids()
+                    .iter()
+                    .for_each(|item| counts[*item as usize] += 1);
+            }
+        };
+        let merge = |counts: &mut Vec<u32>, others: Vec<u32>| {
+            counts.iter_mut().zip(others).for_each(|(count, other)| *count = count.saturating_add(other));
+        };
+        Ok(PairStatistics::of_items(&data.all_reduce(vec![0; self.items], add, merge)?, self.users))
+    }
+
+    fn check_block(&self, block: &Block) -> Result<()> {
+        let Some(ratings) = ratings(block) else {
+            return Err(Error::Data(format!("implicit: block {} contains no pairs", block.id)));
+        };
+        let rows = block.first_row..block.end_row.min(self.users);
+        let is_known = ratings.users.iter().all(|user| rows.contains(&(*user as usize)))
+            && ratings.items.iter().all(|item| (*item as usize) < self.items);
+        if !is_known || [ratings.users.len(), ratings.items.len()] != [ratings.ratings.len(); 2] {
+            return Err(Error::Data(format!(
+                "implicit: block {}: a user or item ID is missing or out of range ({} users, {} items)",
+                block.id, self.users, self.items
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the conjugate-gradient steps of an epoch with this number of `clocks`.
@@ -316,7 +368,8 @@ impl Build<Implicit> for Options {
             cg_steps: self.resolve_cg_steps(shape),
             has_explicit_steps: self.cg_steps > 0,
             is_in_memory,
-            has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
+            density: if self.config.regularisation == 0.0 { self.density } else { Density::Lines },
+            surveyed: OnceLock::new(),
             is_penalty_weighted: self.weighted_penalty,
             keeps_random_users: self.weighted_penalty && epochs == 1,
             sharded: None,
@@ -348,8 +401,12 @@ impl Algorithm for Implicit {
         Ok(1 + self.cg_steps)
     }
 
-    /// Also tells the sharded solver its steps, because it runs a whole epoch in the first clock.
+    /// Also counts the pairs, and tells the sharded solver its steps, because it runs a whole epoch in the first clock.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        if self.density != Density::Lines {
+            let statistics = self.survey_pairs(data)?;
+            self.sharded.as_ref().map_or(self, |solver| &solver.model).surveyed.get_or_init(|| statistics);
+        }
         if let Some(solver) = &self.sharded {
             let steps = self.steps_in(data.clocks_per_epoch(1 + self.cg_steps))?;
             solver.steps.get_or_init(|| steps);
@@ -358,24 +415,12 @@ impl Algorithm for Implicit {
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<BlockCounts>) -> Result<BlockCounts> {
-        let Some(ratings) = ratings(unit.block) else {
-            return Err(Error::Data(format!("implicit: block {} contains no pairs", unit.block.id)));
-        };
-        let rows = unit.block.first_row..unit.block.end_row.min(self.users);
-        let is_known = ratings.users.iter().all(|user| rows.contains(&(*user as usize)))
-            && ratings.items.iter().all(|item| (*item as usize) < self.items);
-        if !is_known || [ratings.users.len(), ratings.items.len()] != [ratings.ratings.len(); 2] {
-            return Err(Error::Data(format!(
-                "implicit: block {}: a user or item ID is missing or out of range ({} users, {} items)",
-                unit.block.id, self.users, self.items
-            )));
+        self.check_block(unit.block)?;
+        // The lanes' changes to a table are summed.
+        if unit.block.id == 0 && self.sharded.is_none() {
+            self.store_statistics(params);
         }
-        let block_counts = BlockCounts::default();
-        if self.has_pair_count && self.sharded.is_none() {
-            let pairs = self.count_lists(USERS, unit.block, &block_counts).pair_count();
-            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] += pairs as f64;
-        }
-        Ok(block_counts)
+        Ok(BlockCounts::default())
     }
 
     /// Updates the users and adds to the items' residuals in the first clock of an epoch, and adds to the
@@ -512,8 +557,8 @@ impl Algorithm for Implicit {
                 "with weighted_penalty, the first epoch leaves the users random; train for longer".into(),
             );
         }
-        let pairs = Some(self.pair_count(params)).filter(|pairs| *pairs > 0)?;
-        let mean_count = self.shape.mean_target * self.shape.entries as f64 / pairs as f64;
+        let pairs = Some(self.statistics(params).pairs).filter(|pairs| *pairs > 0.0)?;
+        let mean_count = self.shape.mean_target * self.shape.entries as f64 / pairs;
         let cg_steps = self.config.cg_steps_warning(mean_count, self.cg_steps);
         self.config.confidence_warning(mean_count).or(cg_steps.filter(|_| !self.has_explicit_steps))
     }

@@ -96,22 +96,36 @@ impl<'a> Survey<'a> {
     /// # Errors
     /// Returns an error if a block cannot be read or a rank fails.
     pub fn column_counts(&mut self, columns: usize) -> Result<Arc<ColumnCounts>> {
-        let mut cached = lock(&self.column_counts);
+        let cache = self.column_counts.clone();
+        let mut cached = lock(&cache);
         if let Some(counts) = cached.as_ref().filter(|counts| counts.as_slice().len() == columns) {
             return Ok(counts.clone());
         }
-        let mut counts = ColumnCounts::new(columns);
-        for lane in self.group.local_blocks(self.lanes) {
-            (self.blocks)(Group::single(), lane, &mut |block| {
-                counts.add(block);
-                ControlFlow::Continue(())
-            })?;
-        }
-        let counts = self.group.all_reduce(counts, ColumnCounts::merge)?;
+        let counts = self.all_reduce(ColumnCounts::new(columns), ColumnCounts::add, ColumnCounts::merge)?;
         if counts.as_slice().len() != columns {
             return Err(Error::Damaged("another rank sent column counts of the wrong size".into()));
         }
         Ok(cached.insert(Arc::new(counts)).clone())
+    }
+
+    /// Works like [`Survey::reduce`] with one summary per rank instead of per lane. The result depends on the number of
+    /// ranks unless `merge` is exact, as sums of integers are.
+    ///
+    /// # Errors
+    /// Returns an error if a block cannot be read or a rank fails.
+    pub fn all_reduce<T: Serialize + DeserializeOwned>(
+        &mut self,
+        mut summary: T,
+        mut add: impl FnMut(&mut T, &Block),
+        merge: impl Fn(&mut T, T),
+    ) -> Result<T> {
+        for lane in self.group.local_blocks(self.lanes) {
+            (self.blocks)(Group::single(), lane, &mut |block| {
+                add(&mut summary, block);
+                ControlFlow::Continue(())
+            })?;
+        }
+        self.group.all_reduce(summary, merge)
     }
 
     /// Summarizes each lane on the rank that holds it, by passing its blocks to `add` with a copy of `empty`. Returns

@@ -16,14 +16,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "regularisation",
             "at least 0",
-            "L2 penalty λ on the factors; 0 chooses it from the size of the data",
+            "L2 penalty λ on the factors; 0 chooses it from the data",
         ),
         setting("k", "1 to 1000", "length of the recommendation lists that the test metrics evaluate"),
         setting(
             "density",
-            "pairs or lines",
-            "how regularisation=0 measures the size of the data: distinct user-item pairs, or lines of \
-             the file",
+            "per_item, pairs or lines",
+            "what regularisation=0 depends on: the users of each item, the number of distinct user-item pairs, or \
+             the lines of the file",
         )
         .before("lines"),
         setting(
@@ -58,6 +58,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         table("user_gram", "rank x rank", "Gram matrix of the user factors (working memory)"),
         table("pairs", "1 x 1", "for regularisation=0: the number of distinct pairs with a positive count"),
+        table("skew", "1 x 1", "for regularisation=0: how much more noise the popular items have than an average one"),
     ],
     metrics: &[
         metric(

@@ -161,9 +161,9 @@ impl CountLists {
         lists
     }
 
-    /// Returns the number of distinct pairs with a positive count.
-    pub(super) fn pair_count(&self) -> usize {
-        self.ids.len()
+    /// Returns the IDs of all rows, one for each distinct pair with a positive count.
+    pub(super) fn ids(&self) -> &[u32] {
+        &self.ids
     }
 
     /// Returns the IDs and weights of the entries in `row`.

@@ -1,4 +1,4 @@
-//! Settings of `implicit`, and automatic selection of the penalty.
+//! Settings of `implicit`, and warnings about them.
 
 use dunlin::algorithm::Settings;
 use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
@@ -20,7 +20,7 @@ pub struct Config {
     pub rank: usize,
     /// Confidence scale α: a count c has weight 1 + α c. Above 0. Default 1.
     pub alpha: f64,
-    /// L2 penalty λ on the factors, at least 0; 0 chooses it from the size of the data. Default 0.
+    /// L2 penalty λ on the factors, at least 0; 0 chooses it from the data. Default 0.
     pub regularisation: f64,
     /// Length of the lists that the test metrics evaluate, 1 to 1000. Default 10.
     pub k: usize,
@@ -64,26 +64,6 @@ impl Config {
         Ok(())
     }
 
-    /// Returns λ, the amount by which the penalty shrinks every singular value of the learned matrix.
-    ///
-    /// The automatic value is the noise level of a random matrix of this size and density (Bai and Yin 1993),
-    /// capped at a quarter of the top singular value, and scaled to account for the confidence:
-    ///
-    /// ```text
-    /// noise level        = √(pairs / users) + √(pairs / items)
-    /// top singular value = pairs / √(users · items)
-    /// λ                  = √(1 + α) · min(noise level, top singular value / 4)
-    /// ```
-    pub(super) fn penalty(&self, shape: &Shape, pairs: usize) -> f32 {
-        if self.regularisation > 0.0 {
-            return self.regularisation as f32;
-        }
-        let [counts, users, items] = [pairs, shape.rows, shape.columns].map(|size| size.max(1) as f64);
-        let noise_level = (counts / users).sqrt() + (counts / items).sqrt();
-        let top_singular_value = counts / (users * items).sqrt();
-        ((1.0 + self.alpha).sqrt() * noise_level.min(0.25 * top_singular_value)) as f32
-    }
-
     /// Returns the conjugate-gradient steps per epoch for pairs with this mean count.
     ///
     /// The condition number of a user's or item's system grows with the confidences, and the steps that
@@ -105,7 +85,7 @@ impl Config {
         })
     }
 
-    /// Returns a warning if the counts are far larger than [`Config::penalty`] assumes, as play counts are.
+    /// Returns a warning if the counts are far larger than the automatic penalty assumes, as play counts are.
     pub(super) fn confidence_warning(&self, mean_count: f64) -> Option<String> {
         let is_large = self.alpha.min(1.0) * mean_count > LARGE_MEAN_COUNT;
         (is_large && self.regularisation == 0.0).then(|| {
@@ -118,26 +98,12 @@ impl Config {
     }
 }
 
-/// The weight of the squared norm of a user's or an item's factors.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Penalty {
-    pub(super) per_row: f32,
-    /// The additional weight for each of the row's pairs.
-    pub(super) per_pair: f32,
-}
-
-impl Penalty {
-    /// Returns the weight for a user or an item with this number of `pairs`.
-    #[inline(always)]
-    pub(crate) fn of_row(self, pairs: usize) -> f32 {
-        self.per_row + self.per_pair * pairs as f32
-    }
-}
-
 /// The quantity that the automatic λ is based on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Density {
+    /// Like [`Density::Pairs`], and how unevenly the pairs are spread over the items.
+    PerItem,
     /// Distinct pairs of a user and an item with a positive total count.
     Pairs,
     /// Lines of the file. This is the default for saved settings without a `density` key.
@@ -196,7 +162,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             config: Config::default(),
-            density: Density::Pairs,
+            density: Density::PerItem,
             cg_steps: 0,
             shard_features: true,
             weighted_penalty: false,

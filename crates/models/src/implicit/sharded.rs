@@ -8,7 +8,7 @@ mod layout;
 
 use super::rows::{CHUNK_LEN, CountLists, PaddedRows};
 use super::solve::{ItemStep, PartialSums, SolveRows, SumKind};
-use super::{ITEMS, Implicit, PAIR_COUNT, USERS, diverged};
+use super::{ITEMS, Implicit, USERS, diverged};
 use dunlin::sharding::{ShardGroup, Sharded, first_states};
 use dunlin::table::vec_to_fill;
 use dunlin::{Block, Params, Result, Sums};
@@ -40,8 +40,6 @@ struct Lane {
     items: PaddedRows,
     /// The Gram matrix of all lanes' items.
     item_gram: PaddedRows,
-    /// The distinct pairs of all lanes, or the lines of the input if the penalty does not depend on the pairs.
-    pair_count: usize,
     /// The lane's terms of the objective in the current evaluation.
     objective: Sums,
 }
@@ -74,19 +72,17 @@ impl Sharded for ShardedImplicit {
     ) -> Result<()> {
         let mut first = first_states(states);
         let (rank, layouts) = (self.model.config.rank, Layout::of_lanes(group, self.model.items)?);
-        let (pair_count, table) = (self.count_pairs(group, &layouts)?, params.table(ITEMS));
+        let table = params.table(ITEMS);
         for (index, (state, layout)) in first.iter_mut().zip(layouts).enumerate() {
             let initial = group.features(index).iter().map(|item| table.row(*item as usize));
             state.lane = Some(match &state.owned_factors {
-                Some(restored) => Lane::new(layout, restored.chunks_exact(rank), rank, pair_count),
-                None => Lane::new(layout, initial, rank, pair_count),
+                Some(restored) => Lane::new(layout, restored.chunks_exact(rank), rank),
+                None => Lane::new(layout, initial, rank),
             });
             state.store_owned_factors();
         }
         params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
-        if self.model.has_pair_count {
-            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = pair_count as f64;
-        }
+        self.model.store_statistics(params);
         self.publish_items(group, &mut lanes_of(&mut first))
     }
 
@@ -149,17 +145,12 @@ fn lanes_of<'a>(first: &'a mut [&mut State]) -> Vec<&'a mut Lane> {
 
 impl Lane {
     /// Creates a state that has only the `owned_factors` of the lane's own items.
-    fn new<'a>(
-        layout: Layout,
-        owned_factors: impl Iterator<Item = &'a [f32]>,
-        rank: usize,
-        pair_count: usize,
-    ) -> Lane {
+    fn new<'a>(layout: Layout, owned_factors: impl Iterator<Item = &'a [f32]>, rank: usize) -> Lane {
         let mut items = PaddedRows::new(layout.used_count, rank);
         for (row, factors) in layout.owned_rows.iter().zip(owned_factors) {
             items.set_row(*row as usize, factors);
         }
-        Lane { layout, items, item_gram: PaddedRows::new(rank, rank), pair_count, objective: Sums::default() }
+        Lane { layout, items, item_gram: PaddedRows::new(rank, rank), objective: Sums::default() }
     }
 }
 
@@ -177,19 +168,6 @@ impl ShardedImplicit {
         self.steps.get().copied().unwrap_or(self.model.cg_steps)
     }
 
-    fn count_pairs(&self, group: &mut ShardGroup, layouts: &[Layout]) -> Result<usize> {
-        if !self.model.has_pair_count {
-            return Ok(self.model.shape.entries);
-        }
-        let mut counts = vec![0; layouts.len()];
-        for (lane, (layout, count)) in layouts.iter().zip(&mut counts).enumerate() {
-            group.for_each_block(lane, &mut |index, rows| {
-                *count += layout.lists(&self.model, USERS, index, rows.block()).pair_count();
-            })?;
-        }
-        Ok(group.sum_each(|lane, _| [counts[lane] as f64])?[0] as usize)
-    }
-
     /// Updates the users, and returns their Gram matrix.
     fn solve_users(
         &self,
@@ -198,11 +176,8 @@ impl ShardedImplicit {
         params: &mut Params,
     ) -> Result<PaddedRows> {
         let (model, mut grams) = (&self.model, Vec::new());
-        for (index, Lane { layout, items, item_gram, pair_count, .. }) in
-            lanes.iter().map(|lane| &**lane).enumerate()
-        {
-            let (settings, mut gram) =
-                ((model.penalty_for(*pair_count), self.steps()), vec![0.0; items.rank.pow(2)]);
+        for (index, Lane { layout, items, item_gram, .. }) in lanes.iter().map(|lane| &**lane).enumerate() {
+            let (settings, mut gram) = ((model.penalty(params), self.steps()), vec![0.0; items.rank.pow(2)]);
             group.for_each_block(index, &mut |index, rows| {
                 let lists = layout.lists(model, USERS, index, rows.block());
                 let users = model.solve_users(rows.block(), &lists, (items, item_gram), settings, params);
@@ -218,12 +193,11 @@ impl ShardedImplicit {
         &self,
         group: &ShardGroup,
         index: usize,
-        Lane { layout, items, pair_count, .. }: &mut Lane,
+        Lane { layout, items, .. }: &mut Lane,
         gram: &PaddedRows,
         params: &Params,
     ) -> Result<()> {
-        let (count, penalty, steps) =
-            (layout.private_count, self.model.penalty_for(*pair_count), self.steps());
+        let (count, penalty, steps) = (layout.private_count, self.model.penalty(params), self.steps());
         group.for_each_block(index, &mut |index, rows| {
             let lists = &layout.lists(&self.model, ITEMS, index, rows.block());
             let fixed = &self.model.users_of(rows.block(), params);
@@ -252,7 +226,7 @@ impl ShardedImplicit {
                 .restricted_to(lanes.iter().map(|lane| &lane.layout.shared))
                 .reduce(&mut sums, gram.chunks)?;
             for (lane, StepVectors { sums, direction, residual }) in lanes.iter_mut().zip(&mut vectors) {
-                let (is_first_clock, penalty) = (step == 0, self.model.penalty_for(lane.pair_count));
+                let (is_first_clock, penalty) = (step == 0, self.model.penalty(params));
                 let x = lane.items.rows_from_mut(lane.layout.private_count);
                 simd::run(
                     isa::level(),
@@ -274,14 +248,11 @@ impl ShardedImplicit {
         &self,
         group: &ShardGroup,
         index: usize,
-        (Lane { layout, items, pair_count, .. }, StepVectors { sums, direction, .. }): (
-            &Lane,
-            &mut StepVectors,
-        ),
+        (Lane { layout, items, .. }, StepVectors { sums, direction, .. }): (&Lane, &mut StepVectors),
         kind: SumKind,
         params: &Params,
     ) -> Result<()> {
-        let (first, penalty) = (layout.private_count, self.model.penalty_for(*pair_count));
+        let (first, penalty) = (layout.private_count, self.model.penalty(params));
         let unknowns =
             if kind == SumKind::Residual { items.rows_from(first) } else { direction.rows_from(0) };
         sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);

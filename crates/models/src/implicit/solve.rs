@@ -6,8 +6,8 @@
 //! chunks, which stay in registers. Sums have a fixed order and multiply-adds are fused, so results are
 //! bitwise identical on all instruction sets.
 
+use super::penalty::Penalty;
 use super::rows::{CHUNK_LEN, Chunk, CountLists, PaddedRows};
-use super::settings::Penalty;
 use dunlin_math::simd::{Kernel, Simd};
 
 /// The maximum number of chunks in a panel.
