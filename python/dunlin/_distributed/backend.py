@@ -33,6 +33,8 @@ from .process_group import NAME, ElasticProcessGroup, completed, unsupported
 from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
+#: The methods with which PEFT adds adapters to frozen weights. Those are never averaged, so the adapters must be first.
+_MERGE_METHODS = ("merge_and_unload", "merge_adapter")
 
 
 class Backend:
@@ -51,11 +53,16 @@ class Backend:
         self._model_count = 0
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
+        #: Under local SGD: the module classes that have been searched for `_MERGE_METHODS`.
+        self._module_types = WeakSet[type]()
+        #: The backend that the script has asked for.
+        self._requested_name = NAME
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
         # These modules have each imported the functions by name.
         modules = [distributed_c10d, dist, device_mesh]
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
+        _wrap([dist], "get_backend", self._get_backend)
         # The function `spawn` hides the module with that name.
         spawners = [sys.modules["torch.multiprocessing.spawn"], torch.multiprocessing]
         _wrap(spawners, "start_processes", self._start_processes)
@@ -100,9 +107,15 @@ class Backend:
             self.job, self._local_sgd = Job(self._settings, connect(self._settings)), None
         if timeout := arguments.get("timeout"):
             self.job.set_timeout(timeout)
+        self._requested_name = arguments.get("backend") or ("nccl" if torch.cuda.is_available() else "gloo")
         self.is_used = True
         self.job.start()
         return original(NAME, store=dist.HashStore(), **position)
+
+    def _get_backend(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
+        """Return the name that the script expects. Ignite, for example, uses DDP only with the built-in backends."""
+        name = original(*args, **kwargs)
+        return self._requested_name.lower() if name == NAME else name
 
     def _new_group(self, original: Callable[..., Any], ranks: Any = None, *args: Any, **kwargs: Any) -> Any:
         if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
@@ -146,12 +159,19 @@ class Backend:
                 self._local_sgd = LocalSgd(job, interval)
             ignored = set(ddp.parameters_to_ignore) if getattr(ddp, _buffer_option(ddp)) else None
             self._local_sgd.add_model(model, ignored)
+            self._watch_merges(model)
             self._new_models.add(ddp)
             _register_hook(ddp, self._local_sgd.reduce_bucket)
         elif self._settings.compression != "f32":
             compression = Compression(job, ddp)
             self._compressions.add(compression)
             _register_hook(ddp, compression.reduce_bucket)
+
+    def _watch_merges(self, model: nn.Module) -> None:
+        for owner in set(map(type, model.modules())).difference(self._module_types):
+            self._module_types.add(owner)
+            for name in filter(partial(hasattr, owner), _MERGE_METHODS):
+                _call_before(owner, name, self._before_use)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""

@@ -59,10 +59,11 @@ class Compression:
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the mean of the gradients in `bucket` over the surviving ranks."""
         gradients, parameters = bucket.buffer(), bucket.parameters()
-        if gradients.is_sparse or gradients.dtype not in (torch.float32, torch.float16, torch.bfloat16):
+        dtype = parameters[0].dtype  # The buffer of complex gradients is real.
+        if gradients.is_sparse or dtype not in (torch.float32, torch.float16, torch.bfloat16):
             raise NotImplementedError(
                 f"dunlin: --compression needs dense gradients of at most 32 bits, not {gradients.layout} "
-                f"{gradients.dtype}; convert the model, or remove the flag"
+                f"{dtype}; convert the model, or remove the flag"
             )
         sizes = [parameter.numel() for parameter in parameters]
         feedback = [self._feedback.setdefault(parameter, ErrorFeedback()) for parameter in parameters]

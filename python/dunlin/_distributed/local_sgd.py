@@ -272,7 +272,7 @@ class LocalSgd:
                 "frozen",
                 f"parameter {frozen[0]} differs between the ranks, because --strategy {self._job.settings.strategy} "
                 "does not average frozen parameters, such as those of a momentum encoder. Average it with all_reduce, "
-                "or use --strategy allreduce",
+                "or use --strategy allreduce. If the script has merged an adapter into it, call model.eval() first",
             )
         for name, own in set_aside.items() if group.rank == 0 else []:
             # Another rank may already have freed the model.

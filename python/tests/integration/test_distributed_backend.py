@@ -1074,6 +1074,44 @@ def test_replicas_that_end_differently_give_a_warning():
     assert launch(in_successive_groups, Settings("local:4"), *scripts) == [["checked"] * 3] * 2
 
 
+def merge_lora(evaluates):
+    peft = importlib.import_module("peft")
+    torch.manual_seed(0)
+    model = peft.get_peft_model(mlp(), peft.LoraConfig(r=2, target_modules=["0"]))
+    train(DistributedDataParallel(model), sgd(model), map(batch, range(6)))
+    if evaluates:
+        model.eval()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        merged = parameters(model.merge_and_unload())
+        dist.destroy_process_group()
+    return merged
+
+
+def test_lora_is_averaged_before_it_is_merged():
+    results = launch(in_successive_groups, Settings("local:4"), partial(merge_lora, False), partial(merge_lora, True))
+    assert_identical([merged for result in results for merged in result])
+
+
+def reduce_complex_gradients():
+    model = DistributedDataParallel(nn.Linear(2, 2, dtype=torch.complex64))
+    with pytest.raises(NotImplementedError, match=r"at most 32 bits, not torch\.strided torch\.complex64"):
+        model(torch.ones(2, dtype=torch.complex64)).abs().sum().backward()
+    return "checked"
+
+
+def test_compression_rejects_complex_gradients():
+    assert launch(in_group, Settings("allreduce", "bf16"), reduce_complex_gradients) == ["checked"] * 2
+
+
+def backend_names():
+    return dist.get_backend(), dist.get_backend(dist.new_group())
+
+
+def test_the_script_sees_the_backend_that_it_asked_for():
+    assert launch(in_group, Settings("allreduce"), backend_names) == [("gloo", "gloo")] * 2
+
+
 def join_with_buffers():
     model = nn.BatchNorm1d(1)
     model.register_buffer("queue", torch.zeros(1))
