@@ -75,12 +75,12 @@ class Model:
                 raise TypeError(f"{self.label(index)} is not a torch.nn.Module; wrap it in one")
             if any(map(nn.parameter.is_lazy, layer.parameters())):
                 raise ValueError(f"{self.label(index)} has uninitialized parameters; run one forward pass first")
-            if wide_dtypes := {
-                str(parameter.dtype) for parameter in layer.parameters() if parameter.element_size() > 4
-            }:
-                raise ValueError(
-                    f"{self.label(index)} has {wide_dtypes.pop()} parameters; only up to 32 bits are supported"
-                )
+            for name, parameter in layer.named_parameters():
+                if parameter.element_size() > 4:
+                    raise ValueError(
+                        f"{self.label(index)} has the {parameter.dtype} parameter {name}; only up to 32 bits are "
+                        "supported. Store it as float32, with torch.view_as_real if it is complex, or use dunlin.join"
+                    )
         self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
         devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
         self.device = devices[0] if devices else torch.device("cpu")

@@ -431,6 +431,11 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             )
         if len(set(_sample_sizes(model))) > 1:
             cause += ". If padding affects the result, as in question answering, pad all samples to one length"
+        if model.has_backward_hooks:
+            cause += (
+                ". A hook that changes gradients in the backward pass sees one micro-batch at a time; use "
+                "Parameter.register_hook, which sees the whole step"
+            )
         findings.differences.append(cause)
         return
     if can_check(model) and isfinite(first.step.loss) and matches(gathering, splits[0]):

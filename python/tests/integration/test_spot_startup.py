@@ -111,6 +111,16 @@ def replaced_parameter():
     return classifier(Apply(forward, nn.Linear(8, 8)), micro_batches=1)
 
 
+def clamped_in_backward():
+    def clamp(weight):
+        weight.grad.clamp_(-1e-3, 1e-3)
+
+    torch.manual_seed(0)
+    layer = nn.Linear(8, 8)
+    layer.weight.register_post_accumulate_grad_hook(clamp)
+    return classifier(layer)
+
+
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
     "if it uses parameters directly": root_with_penalty,
@@ -120,6 +130,8 @@ REJECTED = {
     "the loss must return a scalar": lambda: classifier(loss=nn.CrossEntropyLoss(reduction="none")),
     "layer 1, Apply, uses a parameter": lambda: classifier(Apply(lambda x: x * STRAY)),
     "layer 2, Apply, combines the samples": lambda: classifier(nn.Dropout(), Apply(lambda x: x - x.mean(0))),
+    "use Parameter.register_hook": clamped_in_backward,
+    "torch.complex64 parameter weight": lambda: classifier(nn.Linear(8, 8, dtype=torch.complex64)),
     "layer 1, FakeQuantize": lambda: classifier(FakeQuantize()),
     "buffer running_mean": lambda: classifier(*[nn.BatchNorm1d(8)] * 2),
     "optimizer created for layer 0": whole_model_optimizer,
