@@ -118,6 +118,8 @@ const MAX_EXPORTED_VALUES: usize = 1_000_000;
 /// A run warns if it ends with a larger share of the rows in one cluster, unless it has only a few clusters.
 const MAX_CLUSTER_PERCENT: f64 = 95.0;
 const MIN_CLUSTERS_TO_WARN: usize = 4;
+/// A run also warns if most clusters have less than this percentage of the mean size.
+const TINY_CLUSTER_PERCENT: f64 = 1.0;
 /// With fewer rows, uneven and empty clusters are to be expected.
 const MIN_ROWS_PER_CLUSTER_TO_WARN: usize = 10;
 /// The number of features whose centers are updated together, because the totals are stored transposed.
@@ -136,8 +138,7 @@ pub struct Kmeans {
     features: usize,
     isa: Isa,
     is_weighted: bool,
-    /// The indices of the rows that become initial centers, sampled in proportion to their weights. It is set
-    /// only if rows have weights.
+    /// The indices of the rows that become initial centers, if [`init::survey_rows`] has sampled them.
     sampled_rows: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
     /// Whether `step` maintains the distance bounds. The sharded solver needs none, because its evaluation searches all rows.
@@ -437,14 +438,14 @@ impl Algorithm for Kmeans {
     }
 
     /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of
-    /// mini-batches. If rows have weights, it also samples the rows that become the initial centers.
+    /// mini-batches. It may also sample the rows that become the initial centers.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if let Some(solver) = &self.sharded {
             return solver.model.survey_lanes(data);
         }
-        if self.is_weighted {
+        if let Some(rows) = init::survey_rows(self, data)? {
             // Another call samples the same rows, so the first result can stay.
-            let _ = self.sampled_rows.set(init::sample_by_weight(self, data)?);
+            let _ = self.sampled_rows.set(rows);
         }
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
@@ -642,18 +643,23 @@ impl Algorithm for Kmeans {
         if total == 0.0 || self.rows < MIN_ROWS_PER_CLUSTER_TO_WARN * clusters {
             return None;
         }
+        let tiny_size = TINY_CLUSTER_PERCENT / 100.0 * total / clusters as f64;
+        let tiny = sizes.iter().filter(|size| **size < tiny_size).count();
+        let advice = "if that is unexpected, remove outliers and empty rows, scale the data, or start from other centers";
         if clusters >= MIN_CLUSTERS_TO_WARN && percent > MAX_CLUSTER_PERCENT {
             let unit = if self.is_weighted { "weight" } else { "rows" };
-            return Some(format!(
-                "one of the {clusters} clusters has {percent:.1}% of the {unit}; if that is unexpected, remove outliers and \
-                 empty rows, scale the data, or start from other centers"
-            ));
-        }
-        (empty > 0).then(|| {
-            format!(
+            Some(format!("one of the {clusters} clusters has {percent:.1}% of the {unit}; {advice}"))
+        } else if empty > 0 {
+            Some(format!(
                 "{empty} of the {clusters} clusters are empty; start from k-means++, or use fewer clusters"
-            )
-        })
+            ))
+        } else if 2 * tiny > clusters {
+            Some(format!(
+                "{tiny} of the {clusters} clusters have under {TINY_CLUSTER_PERCENT}% of the mean size; {advice}"
+            ))
+        } else {
+            None
+        }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

@@ -12,7 +12,8 @@
 //! (`kmeans/greedy.rs`).
 //!
 //! With sample weights v, D² becomes v D². The first center, or all centers of a random initialization, are
-//! sampled in proportion to v before the first round.
+//! sampled in proportion to v before the first round. Greedy k-means++ does not start from an all-zero row, which in
+//! text is closer to nearly every row than any other is.
 
 use super::exact::{ExactCenter, distances};
 use super::{
@@ -83,10 +84,7 @@ pub(super) fn run_round(model: &Kmeans, unit: &Unit, params: &mut Params, local:
             sampled_rows.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
         }
         Phase::SetInitial => {
-            let sampled_rows =
-                model.sampled_rows.get().and_then(|sampled_rows| sampled_rows.first().copied());
-            let first = || stream(unit.seed, "kmeans first", &[]).below(model.rows);
-            write(params, 0, sampled_rows.unwrap_or_else(first));
+            write(params, 0, first_row(model, model.sampled_rows.get(), unit.seed));
         }
         Phase::Propose(cluster) => propose_rows(unit, rows, params, local, cluster - 1, model.trials),
         Phase::Publish(_) if model.trials > 1 => greedy::publish_candidates(unit.block, rows, params, local),
@@ -155,10 +153,41 @@ fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
     params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = 1.0;
 }
 
-/// Samples the initial rows without replacement, in proportion to their weights. Each row draws an
-/// exponential time whose rate is its weight, and the earliest rows win.
-pub(super) fn sample_by_weight(model: &Kmeans, data: &mut Survey) -> Result<Vec<usize>> {
+/// Returns the first center of k-means++, which is drawn uniformly unless the survey has `sampled` one.
+fn first_row(model: &Kmeans, sampled: Option<&Vec<usize>>, seed: u64) -> usize {
+    let uniform = || stream(seed, "kmeans first", &[]).below(model.rows);
+    sampled.and_then(|rows| rows.first().copied()).unwrap_or_else(uniform)
+}
+
+/// Returns the rows that become the initial centers, or `None` if a uniform draw suffices.
+pub(super) fn survey_rows(model: &Kmeans, data: &mut Survey) -> Result<Option<Vec<usize>>> {
     let count = initial_count(model);
+    let sampled = model.is_weighted.then(|| sample_by_weight(data, count, |_, _| true)).transpose()?;
+    if round_count(model) == 1 || model.trials == 1 {
+        return Ok(sampled);
+    }
+    let first = first_row(model, sampled.as_ref(), data.seed);
+    let check = |is_zero: &mut bool, block: &Block| {
+        *is_zero |=
+            (block.first_row..block.end_row).contains(&first) && !is_nonzero(block, first - block.first_row);
+    };
+    if !data.all_reduce(false, check, |is_zero, other| *is_zero |= other)? {
+        return Ok(sampled);
+    }
+    Ok(Some(sample_by_weight(data, count, is_nonzero)?).filter(|rows| !rows.is_empty()).or(sampled))
+}
+
+fn is_nonzero(block: &Block, row: usize) -> bool {
+    Rows::of(block).is_some_and(|rows| rows.squared_norm(row) > 0.0)
+}
+
+/// Samples up to `count` eligible rows without replacement, in proportion to their weights. Each row draws an
+/// exponential time whose rate is its weight, and the earliest rows win.
+fn sample_by_weight(
+    data: &mut Survey,
+    count: usize,
+    is_eligible: fn(&Block, usize) -> bool,
+) -> Result<Vec<usize>> {
     let keep_earliest = |earliest: &mut Vec<(f64, usize)>, others: Vec<(f64, usize)>| {
         earliest.extend(others);
         earliest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
@@ -167,8 +196,8 @@ pub(super) fn sample_by_weight(model: &Kmeans, data: &mut Survey) -> Result<Vec<
     let seed = data.seed;
     let add_block = |earliest: &mut Vec<(f64, usize)>, block: &Block| {
         let mut rng = stream(seed, "kmeans by weight", &[u64::from(block.id)]);
-        let time = |weight: &f32| -libm::log(1.0 - rng.unit()) / f64::from(*weight);
-        keep_earliest(earliest, block.weights().iter().map(time).zip(block.first_row..).collect());
+        let draw = |row| (-libm::log(1.0 - rng.unit()) / block.weight(row), block.first_row + row);
+        keep_earliest(earliest, (0..block.rows()).filter(|row| is_eligible(block, *row)).map(draw).collect());
     };
     let earliest = data.reduce(Vec::new(), add_block, keep_earliest)?;
     Ok(earliest.into_iter().take(count).map(|(_, row)| row).collect())
