@@ -40,6 +40,33 @@ def test_kmeans_does_not_start_from_an_empty_document(lanes, columns):
         assert metrics.adjusted_rand_score(topics[:-50], found[:-50]) > 0.7
 
 
+@pytest.mark.parametrize("weights", [None, np.linspace(1, 2, 1000)])
+@pytest.mark.parametrize("columns", [50, 20_000])
+def test_the_first_center_of_kmeans_is_not_an_empty_row(columns, weights):
+    X = scipy.sparse.vstack([scipy.sparse.csr_matrix((950, columns)), scipy.sparse.eye(50, columns)], format="csr")
+    data = X if weights is None else (X, np.zeros(1000), weights)
+    for seed in range(3):
+        options = {"set": {"clusters": 2}, "seed": seed, "lanes": 2, "epochs": 0}
+        one, two = (dunlin.train("kmeans", data, workers=workers, **options).table("centres") for workers in (1, 2))
+        assert one[:, 0].sum() == 1
+        np.testing.assert_array_equal(one, two)
+
+
+def test_kmeans_warns_if_most_clusters_are_tiny():
+    X = np.vstack([DIGITS, DIGITS + 100, 1000 * DIGITS[:4]])
+    with pytest.warns(RuntimeWarning, match="4 of the 6 clusters have under 1% of the mean size"):
+        dunlin.train("kmeans", X, set={"clusters": 6})
+
+
+def test_sparse_coding_warns_if_lambda_leaves_no_codes():
+    X = DIGITS / np.linalg.norm(DIGITS, axis=1, keepdims=True)
+    with pytest.warns(RuntimeWarning, match="a typical row has the norm 1.0e0; try lambda=1e-1"):
+        assert abs(dunlin.train("sparse-coding", X, epochs=1).predict(X)).max() < 1e-3
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert dunlin.train("sparse-coding", X, set={"lambda": 0.1}, epochs=1).predict(X).any(axis=1).all()
+
+
 def test_kmeans_warns_if_one_cluster_has_almost_all_rows():
     X = np.vstack([DIGITS, 1000 * DIGITS[:3]])
     with pytest.warns(RuntimeWarning, match="one of the 4 clusters has 99.0% of the rows"):

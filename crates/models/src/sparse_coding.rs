@@ -66,6 +66,9 @@ const RESEED_ROW: usize = 4;
 /// unused atoms and the error of the row in [`RESEED_ROW`].
 const STATE: usize = 5;
 
+/// A run warns if λ exceeds this fraction of a typical row's norm.
+const MAX_LAMBDA_FRACTION: f64 = 0.9;
+
 const CLOCK_COUNT: usize = 0;
 const UNUSED_COUNT: usize = 1;
 const RESEED_ERROR: usize = 2;
@@ -114,6 +117,8 @@ pub struct SparseCoding {
     config: Config,
     rows: usize,
     features: usize,
+    /// The root mean square of the rows' norms.
+    row_norm: f64,
     has_parent: bool,
     /// The rows from which the first atoms start.
     outliers: OnceLock<Vec<LargeRow>>,
@@ -286,6 +291,7 @@ impl Algorithm for SparseCoding {
             config: config.clone(),
             rows,
             features,
+            row_norm: shape.mean_square.sqrt(),
             has_parent: false,
             outliers: OnceLock::new(),
         };
@@ -375,6 +381,17 @@ impl Algorithm for SparseCoding {
         }
         sums.add("rows", rows.count() as f64);
         Ok(())
+    }
+
+    /// Atoms have a norm of at most 1, so a row whose norm is at most λ has no code.
+    fn settings_warning(&self, _: &Params) -> Option<String> {
+        let (lambda, norm) = (self.config.lambda, self.row_norm);
+        (norm > 0.0 && lambda > MAX_LAMBDA_FRACTION * norm).then(|| {
+            format!(
+                "lambda = {lambda} leaves almost no codes, because a typical row has the norm {norm:.1e}; try lambda={:.0e}",
+                norm / 10.0
+            )
+        })
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
