@@ -47,8 +47,9 @@ use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, T
 use dunlin_math::isa::Isa;
 use kernel::Pass;
 use predict::{Model, Rows, predict};
+pub(crate) use settings::Options;
+use settings::outlier_warning;
 pub use settings::{Config, Schedule, Solver};
-pub(crate) use settings::{Options, rating_scale};
 use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
@@ -83,7 +84,7 @@ pub struct Mf {
     range: (f32, f32),
     /// The rating scale s.
     unit: f32,
-    scale_warning: Option<String>,
+    outlier_warning: Option<String>,
     lanes: usize,
     /// Whether item rows rotate between lanes.
     rotates: bool,
@@ -252,8 +253,8 @@ impl Build<Mf> for Options {
             mean: self.mean(shape),
             min_first_factor: self.min_first_factor(shape),
             range: (shape.min_target, shape.max_target),
-            unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
-            scale_warning: config.scale_warning(shape),
+            unit: self.unit(shape),
+            outlier_warning: outlier_warning(shape),
             lanes,
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
@@ -386,7 +387,7 @@ impl Algorithm for Mf {
         // Rotating row blocks are ranges of items, so shuffling cannot remove the trend between them.
         let keeps_trend = self.rotates && self.lanes > 1 && self.has_item_trend.get() == Some(&true);
         let warnings = [
-            self.scale_warning.as_deref(),
+            self.outlier_warning.as_deref(),
             self.staleness_warning.get().copied().flatten(),
             keeps_trend.then_some(item_trend::WARNING),
         ];

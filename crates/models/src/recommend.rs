@@ -107,8 +107,8 @@ impl Scorer {
         let (rank, mean, objective) = match saved.card.model.as_str() {
             "mf" => {
                 let options @ mf::Options { config, .. } = &settings(saved)?;
-                let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::rating_scale(shape)) };
-                let penalties = [config.regularisation * unit, config.regularisation];
+                let penalties =
+                    [config.regularisation * f64::from(options.unit(shape)), config.regularisation];
                 (config.rank, options.mean(shape), Objective::Explicit { penalties })
             }
             "implicit" => {

@@ -144,7 +144,7 @@ deserialize_config!(
         scale: f64,
         unit: f64,
     },
-    |key, value| key == "damping" || (key == "center" && value == true)
+    |key, value| matches!(key, "damping" | "scaling") || (key == "center" && value == true)
 );
 
 deserialize_config!(

@@ -37,6 +37,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         )
         .before("1"),
         setting(
+            "scaling",
+            "deviation or range",
+            "when unit=0 selects 1: for a standard deviation from 0.75 to 2, or for a range of about 1 to 18",
+        )
+        .before("range"),
+        setting(
             "damping",
             "auto, on or off",
             "for solver=sgd: lower the learning rate of items with over 1,000 ratings; auto does so from a \

@@ -3,13 +3,16 @@
 use super::damping::Damping;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 
-/// Ratings are left unscaled if half of their maximum possible standard deviation, given their mean and
-/// range, lies in this interval. Stored order logs and run files depend on it.
-const UNSCALED_RANGE: std::ops::RangeInclusive<f64> = 0.25..=4.5;
+/// The standard deviations that the default rate and penalty suit, such as those of ratings from 1 to 5.
+const STAR_DEVIATIONS: RangeInclusive<f64> = 0.75..=2.0;
 
-/// The largest standard deviation of ratings from 1 to 5, which the default rate and penalty suit.
-const MAX_STAR_DEVIATION: f64 = 2.0;
+/// For [`Scaling::Range`], the interval for half of the largest standard deviation that the mean and the range allow.
+const UNSCALED_RANGE: RangeInclusive<f64> = 0.25..=4.5;
+
+/// The distance from the mean, in standard deviations, from which a rating counts as an outlier.
+const OUTLIER_DEVIATIONS: f64 = 20.0;
 
 /// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard
 /// deviation but could destabilize a step.
@@ -114,17 +117,6 @@ impl Config {
         Ok(())
     }
 
-    /// Returns a warning if the automatic scale leaves ratings unscaled that vary more than five stars can.
-    pub(super) fn scale_warning(&self, shape: &Shape) -> Option<String> {
-        let deviation = standard_deviation(shape);
-        (self.unit == 0.0 && rating_scale(shape) == 1.0 && deviation > MAX_STAR_DEVIATION).then(|| {
-            format!(
-                "the ratings have a standard deviation of {deviation:.1}, but the default rate and penalty suit one \
-                 near 1; training may overfit or diverge without unit={deviation:.1}"
-            )
-        })
-    }
-
     /// Returns the learning rate in the zero-based `epoch`.
     pub fn rate_at(&self, epoch: usize) -> f64 {
         let t = epoch as f64;
@@ -136,6 +128,17 @@ impl Config {
     }
 }
 
+/// What decides whether `unit=0` leaves the ratings unscaled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Scaling {
+    /// Their standard deviation.
+    Deviation,
+    /// Their range. This is the default for saved settings without a `scaling` key.
+    #[default]
+    Range,
+}
+
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Options {
@@ -145,6 +148,8 @@ pub(crate) struct Options {
     pub(super) damping: Damping,
     #[serde(default = "is_centered_by_default")]
     pub(super) center: bool,
+    #[serde(default)]
+    pub(super) scaling: Scaling,
 }
 
 fn is_centered_by_default() -> bool {
@@ -157,6 +162,23 @@ impl Options {
         if self.center { shape.mean_target as f32 } else { 0.0 }
     }
 
+    /// Returns the rating scale s. By default, that is the standard deviation, unless the ratings resemble stars.
+    pub(crate) fn unit(&self, shape: &Shape) -> f32 {
+        if self.config.unit > 0.0 {
+            return self.config.unit as f32;
+        }
+        let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
+        let unit = standard_deviation(shape).max(MIN_UNIT_FRACTION * (high - low));
+        let is_unscaled = match self.scaling {
+            Scaling::Deviation => STAR_DEVIATIONS.contains(&unit),
+            // The bound is from Bhatia and Davis (2000).
+            Scaling::Range => {
+                UNSCALED_RANGE.contains(&(((high - mean) * (mean - low)).max(0.0).sqrt() / 2.0))
+            }
+        };
+        if is_unscaled || !(unit as f32).is_normal() { 1.0 } else { unit as f32 }
+    }
+
     /// Returns the smallest initial value of an item's first factor under ALS, if the factors must represent the mean
     /// rating. With random signs, parts of a sparse matrix settle on opposite signs, and take many epochs to agree.
     pub(super) fn min_first_factor(&self, shape: &Shape) -> Option<f32> {
@@ -166,19 +188,25 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), damping: Damping::Auto, center: is_centered_by_default() }
+        Options {
+            config: Config::default(),
+            damping: Damping::Auto,
+            center: is_centered_by_default(),
+            scaling: Scaling::Deviation,
+        }
     }
 }
 
-/// Returns the rating scale: the standard deviation, subject to [`UNSCALED_RANGE`] and [`MIN_UNIT_FRACTION`].
-///
-/// The standard deviation is about 1 for ratings from 1 to 5, and never exceeds
-/// √((max − mean) (mean − min)) (Bhatia and Davis 2000).
-pub(crate) fn rating_scale(shape: &Shape) -> f32 {
-    let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
-    let max_deviation = ((high - mean) * (mean - low)).max(0.0).sqrt();
-    let unit = standard_deviation(shape).max(MIN_UNIT_FRACTION * (high - low)) as f32;
-    if unit.is_normal() && !UNSCALED_RANGE.contains(&(max_deviation / 2.0)) { unit } else { 1.0 }
+/// Returns a warning about a rating that is far from all others, such as a placeholder. It distorts the factors and the scale.
+pub(super) fn outlier_warning(shape: &Shape) -> Option<String> {
+    let (mean, deviation) = (shape.mean_target, standard_deviation(shape));
+    let is_far = |rating: &f32| (f64::from(*rating) - mean).abs() > OUTLIER_DEVIATIONS * deviation;
+    let outlier =
+        [shape.max_target, shape.min_target].into_iter().find(is_far).filter(|_| deviation > 0.0)?;
+    Some(format!(
+        "the rating {outlier} is over {OUTLIER_DEVIATIONS} standard deviations from the mean, which distorts the model; \
+         remove placeholders, or take logarithms of counts"
+    ))
 }
 
 fn standard_deviation(shape: &Shape) -> f64 {

@@ -513,7 +513,7 @@ fn metrics_at_scale(unit: f32, solver: Solver) -> [f64; 2] {
 fn training_is_invariant_to_rating_scale() {
     for solver in [Solver::Sgd, Solver::Als] {
         let [error, objective] = metrics_at_scale(1.0, solver);
-        for unit in [1e-7, 0.1, 20.0, 1e6] {
+        for unit in [1e-7, 0.1, 0.2, 0.5, 3.0, 20.0, 1e6] {
             let [scaled_error, value] = metrics_at_scale(unit, solver);
             assert!(
                 (scaled_error / error - 1.0).abs() < 0.05,
@@ -527,23 +527,21 @@ fn training_is_invariant_to_rating_scale() {
 #[test]
 fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
     let mut shape = synthetic(5, 5, 1, 1, 1).shape;
+    let stored: Options = serde_json::from_value(serde_json::to_value(Config::default()).unwrap()).unwrap();
     for (low, mean, high, deviation, expected) in [
-        (1.0, 3.5, 5.0, 1.1, 1.0),
-        (1.0, 4.7, 5.0, 0.4, 1.0),
-        (0.5, 3.0, 5.0, 1.1, 1.0),
-        (0.0, 50.0, 100.0, 20.0, 20.0),
-        (0.0, 2.0, 3200.0, 8.0, 100.0),
-        (3.0, 3.0, 3.0, 0.0, 1.0),
+        (1.0, 3.5, 5.0, 1.1, [1.0, 1.0]),
+        (1.0, 4.7, 5.0, 0.4, [0.4, 1.0]),
+        (0.5, 3.0, 5.0, 1.1, [1.0, 1.0]),
+        (84.0, 92.0, 100.0, 4.0, [4.0, 1.0]),
+        (0.0, 50.0, 100.0, 20.0, [20.0, 20.0]),
+        (0.0, 2.0, 3200.0, 8.0, [100.0, 100.0]),
+        (3.0, 3.0, 3.0, 0.0, [1.0, 1.0]),
     ] {
         (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
-        assert_eq!(rating_scale(&shape), expected, "{low} to {high}");
-        assert_eq!(Config::default().scale_warning(&shape), None);
+        assert_eq!([Options::default().unit(&shape), stored.unit(&shape)], expected, "{low} to {high}");
+        assert_eq!(outlier_warning(&shape).is_some(), high == 3200.0, "{low} to {high}");
     }
-    (shape.min_target, shape.mean_target, shape.max_target) = (84.0, 92.0, 100.0);
-    shape.mean_square = 92.0 * 92.0 + 16.0;
-    assert!(Config::default().scale_warning(&shape).unwrap().ends_with("unit=4.0"));
-    assert_eq!(Config { unit: 1.0, ..Config::default() }.scale_warning(&shape), None);
     // Play counts: all are 1, except for one of 10,000.
     let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
     rows[200].2 = 10_000.0;
