@@ -136,6 +136,19 @@ def test_default_implicit_recommends_bestsellers_to_short_baskets():
     assert dunlin.train("implicit", train, test, set={"density": "pairs"}).metrics["test_recall"] < 0.5 * expected
 
 
+@pytest.mark.parametrize("workers", [1, 2])
+def test_ranking_metrics_describe_the_recommendations_despite_validation(ratings, workers):
+    pairs = ratings.iloc[:, :2].drop_duplicates()
+    train, test = pairs[:600], pairs[600:]
+    model = dunlin.train("implicit", train, test, validation=0.3, workers=workers)
+    model.save("run")
+    recommender = dunlin.Recommender.load("run", seen=(train["userId"], train["movieId"]))
+    relevant = test.groupby("userId")["movieId"].agg(set)
+    hits = [len(items & {int(item) for item in recommender.recommend(user)[0]}) for user, items in relevant.items()]
+    for metrics in (model.metrics, model.evaluate(test)):
+        assert metrics["test_precision"] == pytest.approx(np.mean(hits) / 10)
+
+
 @pytest.mark.filterwarnings("error")
 def test_ids_in_a_table_may_contain_separators():
     df = pd.DataFrame({"user": [" a", "b ", "#c"], "item": ["x;1;2;3", "y;1;2;3", "z;2;3;4"], "rating": [1, 3, 5]})

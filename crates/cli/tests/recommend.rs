@@ -110,20 +110,20 @@ fn unknown_ids_and_missing_training_data_are_reported() {
 }
 
 #[test]
-fn evaluation_needs_exactly_the_pairs_that_the_model_was_fitted_to() {
+fn evaluation_needs_exactly_the_pairs_that_the_run_read() {
     let dir = TestDir::new();
     dir.write("clicks.tsv", clicks()).write("later.tsv", "u0\ti0\nu1\ti4\nu2\ti8\n");
     for options in ["--out all", "--out split --validation 0.3"] {
         dunlin(&dir, &format!("train implicit --train clicks.tsv --set rank=4 --epochs 2 {options}"))
             .assert_exit(0);
     }
-    let expected = dunlin(&dir, "eval all later.tsv --json").assert_exit(0).out;
-    dunlin(&dir, "eval split later.tsv").assert_exit(0);
+    let evaluate = || {
+        ["all", "split"].map(|run| dunlin(&dir, &format!("eval {run} later.tsv --json")).assert_exit(0).out)
+    };
+    let expected = evaluate();
 
     dir.write("clicks.tsv", clicks().lines().rev().map(|line| format!("{line}\n")).collect::<String>());
-    assert_eq!(dunlin(&dir, "eval all later.tsv --json").assert_exit(0).out, expected);
-    dunlin(&dir, "eval split later.tsv")
-        .assert_rejected(&["validation split cannot be reproduced", "--seen"]);
+    assert_eq!(evaluate(), expected);
 
     dir.write("clicks.tsv", clicks() + "u0\ti0\n");
     dunlin(&dir, "eval all later.tsv").assert_rejected(&["clicks.tsv has changed", "--seen"]);
@@ -142,7 +142,7 @@ fn the_checksums_of_the_pairs_do_not_depend_on_how_they_are_loaded() {
         dunlin(&dir, &format!("train mf --train ratings.tsv {options}")).assert_exit(0);
         serde_json::from_str::<serde_json::Value>(&dir.text(&format!("run{index}/run.json"))).unwrap()["pairs"].take()
     });
-    assert_eq!([&checksums[0]["all"]["count"], &checksums[0]["fitted"]["count"]], [45_000, 40_500]);
+    assert_eq!(checksums[0]["all"]["count"], 45_000);
     assert!(checksums.iter().all(|pairs| *pairs == checksums[0]), "{checksums:?}");
     assert_eq!(dunlin(&dir, "recommend run2 --all --n 1").assert_exit(0).out.lines().count(), 501);
 }

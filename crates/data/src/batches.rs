@@ -3,7 +3,6 @@
 
 use crate::block_arrays::BlockEnd;
 use crate::distributed::{FileSet, Group, Inputs, Part};
-use crate::ratings::sort_by_user;
 use crate::{Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch};
 use dunlin_error::{Error, Result};
 use std::borrow::Cow;
@@ -118,15 +117,8 @@ impl Batches {
             return Err(Error::Usage("the ratings to merge must have the same blocks".into()));
         };
         let merge = |(index, block): (usize, &Block)| -> Result<Block> {
-            let mut records = Vec::new();
-            for part in &parts {
-                if let Contents::Ratings(ratings) = &part.load(index)?.contents {
-                    let triples = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
-                    records.extend(triples.map(|((user, item), rating)| [*user, *item, rating.to_bits()]));
-                }
-            }
-            let ratings = sort_by_user(records.iter().copied(), block.first_row..block.end_row);
-            Ok(Block { contents: Contents::Ratings(ratings), ..block.to_stub() })
+            let blocks = parts.iter().map(|part| part.load(index)).collect::<Result<Vec<_>>>()?;
+            Ok(block.with_ratings_of(blocks.iter().map(|block| &**block)))
         };
         let merged = Part::build((data.shape.clone(), Names::default()), scratch, |store| {
             data.blocks.iter().enumerate().map(|block| store(merge(block)?)).collect()

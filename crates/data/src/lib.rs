@@ -352,6 +352,19 @@ impl Block {
         }
     }
 
+    /// Returns a block with this one's ID and users, and with the ratings of all `blocks`, sorted by user.
+    pub fn with_ratings_of<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> Block {
+        let mut records = Vec::new();
+        for block in blocks {
+            if let Contents::Ratings(ratings) = &block.contents {
+                let triples = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
+                records.extend(triples.map(|((user, item), rating)| [*user, *item, rating.to_bits()]));
+            }
+        }
+        let ratings = ratings::sort_by_user(records.iter().copied(), self.first_row..self.end_row);
+        Block { contents: Contents::Ratings(ratings), ..*self }
+    }
+
     /// Adds the number of distinct known users of each item to `counts`, if the block has ratings. They must be sorted by
     /// user.
     pub fn count_users_per_item(&self, counts: &mut [u32]) {

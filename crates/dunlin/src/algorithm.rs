@@ -62,7 +62,7 @@ pub struct Unit<'a> {
     /// It is true for exactly one of the units that see a given table row, so that each row counts once.
     pub counts_rows: bool,
     /// When evaluating a test block: the training block with the same rows, if it is known and the model
-    /// requests it ([`ModelInfo::measures_beside`]).
+    /// requests it ([`ModelInfo::measures_beside`]). It includes the pairs that were held out for validation.
     #[doc(alias = "training_block")]
     pub beside: Option<&'a Block>,
     /// The run's seed.

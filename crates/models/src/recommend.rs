@@ -10,8 +10,9 @@ use crate::{implicit, mf};
 use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
-pub use history::fitted_batches;
-pub use history::{fitted_ratings, no_ratings, ratings_by_user, seen_batches, training_ratings};
+pub use history::{
+    no_ratings, original_batches, original_ratings, ratings_by_user, seen_batches, training_ratings,
+};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 pub use streamed::StreamedRecommender;

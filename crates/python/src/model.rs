@@ -13,7 +13,7 @@ use dunlin::table::Storage;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
 use dunlin_models::ranking::Factors;
-use dunlin_models::recommend::{Recommender, fitted_ratings, training_ratings};
+use dunlin_models::recommend::{Recommender, original_ratings, training_ratings};
 use numpy::{PyArray1, PyArray2, PyArrayMethods, PyReadonlyArray1};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -64,7 +64,7 @@ impl TrainedModel {
     /// Reads the user-item pairs that a loaded model was trained on, as `dunlin eval` does.
     fn read_training_pairs(&self, py: Python) -> PyResult<Data> {
         let pairs = match &self.directory {
-            Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved_model)),
+            Some(directory) => py.detach(|| original_ratings(directory, &self.saved_model)),
             None => Err(Error::Usage("a pickled model does not contain them".into())),
         };
         pairs.map_err(|error| {

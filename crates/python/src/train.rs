@@ -205,6 +205,19 @@ fn prepare(
     Ok((run, Datasets { train: train_data, schema, test, validation, parent }))
 }
 
+impl Datasets {
+    /// Returns the pairs that an evaluation of rankings excludes: those for training and for validation.
+    fn seen_pairs(&self) -> Data {
+        let mut seen = self.train.clone();
+        for (block, held_out) in
+            seen.blocks.iter_mut().zip(self.validation.iter().flat_map(|data| &data.blocks))
+        {
+            *block = block.with_ratings_of([&*block, held_out]);
+        }
+        seen
+    }
+}
+
 /// Trains a model. `callback` receives each evaluation as JSON and can stop training by returning a truthy
 /// value.
 #[pyfunction]
@@ -219,7 +232,7 @@ pub(crate) fn train(
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
     let (run, data) =
         prepare(py, (model, &options, options.may_use_one_worker()), &train, test, Rules::Current)?;
-    let training_data = model.details.measures_beside.then(|| data.train.clone());
+    let training_data = model.details.measures_beside.then(|| data.seen_pairs());
     let (stop, mut callback_error, mut history) = (StopToken::default(), None, Vec::new());
     let source = py
         .detach(|| Source::without_fingerprint(data.train, data.test))

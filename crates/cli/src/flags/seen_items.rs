@@ -4,7 +4,7 @@
 use dunlin::data::Batches;
 use dunlin::model::Predictor;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{fitted_batches, no_ratings, seen_batches};
+use dunlin_models::recommend::{no_ratings, original_batches, seen_batches};
 use std::path::Path;
 
 /// Options that select the items to exclude.
@@ -20,13 +20,12 @@ pub(crate) struct SeenItemsArgs {
 }
 
 impl SeenItemsArgs {
-    /// Reads the user-item pairs that evaluation excludes. Pairs that were held out for validation are not
-    /// among them, because the model was not fitted to those.
+    /// Reads the user-item pairs that evaluation excludes.
     pub(crate) fn read(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
-        self.read_or(run, predictor, || fitted_batches(run, predictor))
+        self.read_or(run, predictor, || original_batches(run, predictor))
     }
 
-    /// Reads the pairs that recommendations exclude, including those held out for validation.
+    /// Reads the pairs that recommendations exclude, including those that were added after training.
     pub(crate) fn read_all(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
         self.read_or(run, predictor, || seen_batches(run, predictor, None))
     }

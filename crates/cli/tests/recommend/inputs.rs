@@ -95,16 +95,19 @@ fn column_of_order_ids_is_not_read_as_counts() {
 }
 
 #[test]
-fn eval_treats_held_out_pairs_as_training_did() {
+fn test_metrics_exclude_validation_pairs() {
     let dir = TestDir::new();
     let train = "train implicit --train sample:ratings --test sample:ratings-test --validation 0.3 --set rank=4 --epochs 2";
-    let trained = dir.run_line(&format!("{train} --lanes 2 --out run --json")).assert_exit(0).json();
-    // The only pairs of the training file that are new to the model are the held-out ones.
-    for (file, metric) in [("sample:ratings-test", "test_ndcg"), ("sample:ratings", "validation_ndcg")] {
-        let found = dir.run_line(&format!("eval run {file} --json")).assert_exit(0).json();
-        let [found, expected] = [&found["metrics"]["test_ndcg"], &trained["metrics"][metric]]
-            .map(|value| value.as_f64().unwrap());
-        assert!((found - expected).abs() < 1e-9, "{metric}: {found} {expected}");
+    let ndcg =
+        |line: &str| dir.run_line(line).assert_exit(0).json()["metrics"]["test_ndcg"].as_f64().unwrap();
+    for (run, options) in
+        ["--lanes 1", "--lanes 3 --workers 2 --blocks 7", "--memory 200MB"].iter().enumerate()
+    {
+        let trained = ndcg(&format!("{train} {options} --out run{run} --json"));
+        for seen in ["", "--seen sample:ratings"] {
+            let evaluated = ndcg(&format!("eval run{run} sample:ratings-test {seen} --json"));
+            assert!((evaluated - trained).abs() < 1e-9, "{options} {seen}: {evaluated} {trained}");
+        }
     }
 }
 

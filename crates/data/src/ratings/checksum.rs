@@ -86,10 +86,8 @@ fn hash_ids(ids: &[String], indices: Range<usize>) -> Vec<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TrainingPairs {
-    /// All pairs.
+    /// All pairs, including those that were held out for validation.
     pub all: PairChecksum,
-    /// The pairs that were not held out for validation.
-    pub fitted: PairChecksum,
 }
 
 impl TrainingPairs {
@@ -98,9 +96,8 @@ impl TrainingPairs {
     pub fn of(train: &Data, validation: Option<&Data>) -> Option<TrainingPairs> {
         let hasher =
             (train.shape.kind == Kind::Ratings).then(|| PairHasher::new(&train.shape, &train.names))?;
-        let checksum = |data: &Data| data.blocks.iter().map(|block| hasher.checksum(block)).sum();
-        let fitted: PairChecksum = checksum(train);
-        Some(TrainingPairs { all: fitted + validation.map(checksum).unwrap_or_default(), fitted })
+        let blocks = std::iter::once(train).chain(validation).flat_map(|data| &data.blocks);
+        Some(TrainingPairs { all: blocks.map(|block| hasher.checksum(block)).sum() })
     }
 
     /// Works like [`TrainingPairs::of`] for a `dataset` that `group` has loaded. All ranks must call this.
@@ -122,14 +119,12 @@ impl TrainingPairs {
             (first, hash_ids(&names.rows, first..blocks.map(|block| block.end_row).max().unwrap_or(0)))
         })?;
         let items = group.compute_on(0, || Ok(hash_ids(&names.columns, 0..shape.columns)))?;
-        let (hasher, mut totals) = (PairHasher { first_user, users, items }, [PairChecksum::default(); 2]);
-        for (total, part) in totals.iter_mut().zip(parts) {
+        let (hasher, mut total) = (PairHasher { first_user, users, items }, PairChecksum::default());
+        for part in parts {
             for index in group.local_blocks(part.data.blocks.len()) {
-                *total = *total + hasher.checksum(&*part.block(index)?);
+                total = total + hasher.checksum(&*part.block(index)?);
             }
         }
-        let [fitted, held_out] = group
-            .all_reduce(totals, |totals, other| *totals = [totals[0] + other[0], totals[1] + other[1]])?;
-        Ok(Some(TrainingPairs { all: fitted + held_out, fitted }))
+        Ok(Some(TrainingPairs { all: group.all_reduce(total, |total, other| *total = *total + other)? }))
     }
 }

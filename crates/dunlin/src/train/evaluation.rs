@@ -374,9 +374,14 @@ fn measure_held_out_blocks(state: &TrainingState, lane: &Lane, measure: MeasureB
         let split = usize::from(is_validation(&block));
         // The n-th held-out block of each kind has the users of the n-th training block.
         let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
-        let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
+        if has_training_block && !is_validation(&block) && state.source.pool.has_validation() {
+            // Otherwise, validation pairs would displace test items from the rankings.
+            measure(&block, Some(&lane.with_validation_pairs(counts[split])?), &mut sums[split]);
+        } else {
+            let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
+            measure(&block, beside.as_deref(), &mut sums[split]);
+        }
         counts[split] += 1;
-        measure(&block, beside.as_deref(), &mut sums[split]);
     }
     Ok(sums)
 }

@@ -1,6 +1,7 @@
 //! A lane (logical worker) with its data blocks and their local state.
 
 use super::block_cache::Blocks;
+use super::block_pool::is_validation;
 use super::load_balancer::LaneLoad;
 use crate::Result;
 use crate::data::Block;
@@ -30,6 +31,17 @@ pub(super) struct Lane {
 }
 
 impl Lane {
+    /// Returns the training block of ratings at `index`, together with the validation ratings of the same users.
+    pub(super) fn with_validation_pairs(&self, index: usize) -> Result<Block> {
+        // The validation blocks are the last held-out blocks.
+        let position = (self.held_out.len() + index).checked_sub(self.blocks.len());
+        let (training, held_out) =
+            (self.blocks.get(index)?, position.map(|at| self.held_out.get(at)).transpose()?);
+        let validation =
+            held_out.as_deref().filter(|block| is_validation(block) && block.first_row == training.first_row);
+        Ok(training.with_ratings_of(std::iter::once(&*training).chain(validation)))
+    }
+
     /// Returns the ID and local state of each block.
     pub(super) fn locals_by_block(&self) -> impl Iterator<Item = (u32, Option<&LocalState>)> {
         self.locals

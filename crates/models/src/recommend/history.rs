@@ -3,8 +3,8 @@
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
-    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, hold_out,
-    locate_source, oldest_first,
+    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, locate_source,
+    oldest_first,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::RatingsOrigin;
@@ -60,16 +60,20 @@ fn read_batches(
     )
 }
 
-/// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
-/// memory.
+/// Works like [`training_ratings`] for an evaluation, which needs exactly the pairs that the run read.
 ///
 /// # Errors
-/// Fails like [`fitted_ratings`].
-pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
-    match stored_run(run)?.run.held_out() {
-        Some(_) => Ok(fitted_ratings(run, predictor.model())?.into()),
-        None => read_batches(run, predictor, None, Appended::Reject),
-    }
+/// Fails like [`training_ratings`]. Also returns [`Error::Usage`] if ratings were appended.
+pub fn original_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
+    read_in_memory(run, saved, None, Appended::Reject)
+}
+
+/// Reads the ratings of [`original_ratings`] as [`seen_batches`] does.
+///
+/// # Errors
+/// Fails like [`original_ratings`].
+pub fn original_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
+    read_batches(run, predictor, None, Appended::Reject)
 }
 
 /// The treatment of ratings that were added to the training data after training.
@@ -262,31 +266,6 @@ fn check_not_replaced(file: &str, saved: &SavedModel, history: &Batches) -> Resu
     } else {
         Ok(())
     }
-}
-
-/// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
-/// validation.
-///
-/// # Errors
-/// Fails like [`training_ratings`]. Also returns [`Error::Usage`] if ratings were appended, or if the split
-/// cannot be reproduced.
-pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
-    let mut ratings = read_in_memory(run, saved, None, Appended::Reject)?;
-    let RunMetadata { run, pairs, .. } = stored_run(run)?;
-    let Some(split) = run.held_out() else { return Ok(ratings) };
-    ratings.shape.samples = ratings.blocks.iter().map(Block::samples).sum();
-    let (fitted, _) = hold_out(ratings, split, &run.read)?;
-    // The split depends on the order of the ratings, which the checksum of all pairs does not cover.
-    let hasher = PairHasher::new(&saved.card.shape, &saved.names);
-    let checksum: PairChecksum = fitted.blocks.iter().map(|block| hasher.checksum(block)).sum();
-    if fitted.shape.samples != saved.card.shape.samples || pairs.is_some_and(|pairs| pairs.fitted != checksum)
-    {
-        return Err(Error::Usage(format!(
-            "the training data {} have changed, so the validation split cannot be reproduced",
-            run.train.replace('\n', ", ")
-        )));
-    }
-    Ok(fitted)
 }
 
 /// Groups the ratings of new users by name, as (item index in `saved`, rating). Also returns the number of

@@ -56,7 +56,7 @@ pub(crate) fn tune(
     let search = search_options.to_search(&options.settings).map_err(to_py_err)?;
     let (run, data) = prepare(py, (model, &options, false), &train, test, Rules::Current)?;
     let run = Run { out: search_options.out, resume: search_options.resume, ..run };
-    let training_data = model.details.measures_beside.then(|| data.train.clone());
+    let training_data = model.details.measures_beside.then(|| data.seen_pairs());
     let work = || -> dunlin::Result<_> {
         search.check(&run)?;
         let tuned = search.run(&run, SearchData::new(data.train, data.schema, data.test))?;

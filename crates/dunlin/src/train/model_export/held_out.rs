@@ -2,6 +2,7 @@
 //! merges the results.
 
 use super::restore_best_tables;
+use crate::algorithm::Baseline;
 use crate::algorithm::metadata::validation_name;
 use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
 use crate::loading::with_workers;
@@ -94,15 +95,23 @@ fn compare_with_baseline(
     best_params: Option<&Params>,
     metrics: &MetricValues,
 ) -> Result<()> {
-    let counts = match state.algorithm.model().details.measures_beside {
-        true => count_users_per_item(state)?,
-        false => Vec::new(),
+    let ranks_items = state.algorithm.model().details.measures_beside;
+    let counts = if ranks_items { count_users_per_item(state, false)? } else { Vec::new() };
+    let fit = |state: &TrainingState, counts: &[u32]| {
+        state.algorithm.baseline(best_params.unwrap_or(&state.params), counts)
     };
-    let Some(baseline) = state.algorithm.baseline(best_params.unwrap_or(&state.params), &counts) else {
-        return Ok(());
+    let evaluate = |state: &mut TrainingState, baseline: &Baseline| {
+        measure_held_out(state, &|block, beside, sums| baseline.measure(block, beside, sums))
     };
-    let [test, validation] =
-        measure_held_out(state, &|block, beside, sums| baseline.measure(block, beside, sums))?;
+    let Some(baseline) = fit(state, &counts) else { return Ok(()) };
+    let [mut test, validation] = evaluate(state, &baseline)?;
+    // On test data, `dunlin eval` counts all pairs of the training files.
+    if ranks_items && test.is_some() && validation.is_some() {
+        let counts = count_users_per_item(state, true)?;
+        if let Some(baseline) = fit(state, &counts) {
+            [test, _] = evaluate(state, &baseline)?;
+        }
+    }
     if state.comm.rank() == 0 {
         let compare = |sums: Option<Sums>, reported_name: fn(&str) -> String| {
             let value = |name: &str| metrics.get(&reported_name(name)).copied();
@@ -124,12 +133,15 @@ fn compare_with_baseline(
     Ok(())
 }
 
-/// Returns the number of users of each item in the training data of all workers.
-fn count_users_per_item(state: &mut TrainingState) -> Result<Vec<u32>> {
+/// Returns the number of users of each item in the training data of all workers, and optionally in the validation data.
+fn count_users_per_item(state: &mut TrainingState, with_validation: bool) -> Result<Vec<u32>> {
     let mut counts = vec![0u32; state.source.shape.columns];
     for lane in &state.lanes {
         for index in 0..lane.blocks.len() {
-            lane.blocks.get(index)?.count_users_per_item(&mut counts);
+            match with_validation {
+                true => lane.with_validation_pairs(index)?.count_users_per_item(&mut counts),
+                false => lane.blocks.get(index)?.count_users_per_item(&mut counts),
+            }
         }
     }
     let add = |total: &mut Vec<u32>, other: Vec<u32>| {
