@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 import torch.distributed as dist
@@ -161,7 +161,7 @@ class Backend:
             self._local_sgd.add_model(model, ignored)
             self._watch_merges(model)
             self._new_models.add(ddp)
-            _register_hook(ddp, self._local_sgd.reduce_bucket)
+            _register_hook(ddp, partial(self._local_sgd.reduce_bucket, ref(model)))
         elif self._settings.compression != "f32":
             compression = Compression(job, ddp)
             self._compressions.add(compression)
@@ -203,8 +203,8 @@ class Backend:
             self._local_sgd.write_average(ddp.module)
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
-            if self._local_sgd is not None and self._local_sgd.is_training(ddp.module):
-                self.job.training.is_mid_step = True
+            if self._local_sgd is not None:
+                self._local_sgd.before_forward(ddp.module)
 
     def _after_forward(self, ddp: Any, output: Any) -> None:
         if self._local_sgd is not None:

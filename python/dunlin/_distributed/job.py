@@ -46,6 +46,8 @@ class Job:
         self.world_size = int(os.environ["WORLD_SIZE"])
         #: Handles headers that include an `AVERAGE_REQUEST`, and returns whether this rank's request is answered.
         self.answer_requests: Callable[[list[Header]], bool] = lambda _: True
+        #: Returns whether this rank needs its current weights to finish a pass or a step, which prevents an average.
+        self.needs_weights: Callable[[], bool] = lambda: False
         #: Whether an optimizer is running, so that the state may be inconsistent.
         self.is_stepping = False
         #: Whether this rank has data, and whether it counts toward the mean of the gradients. Only ``ddp.join()``
@@ -87,10 +89,9 @@ class Job:
         """
 
         def attempt() -> tuple[list[Header], T | None]:
-            training = self.training
             position = {
-                "steps": training.progress.steps,
-                "is_mid_step": training.is_mid_step,
+                "steps": self.training.progress.steps,
+                "needs_weights": self.needs_weights(),
                 "has_data": self.has_data,
                 "is_counted": self.is_counted,
             }
@@ -175,8 +176,9 @@ class Job:
             # keeps that timeout, so it still evicts a rank that hangs.
             if self.group.rank != 0:
                 self.set_timeout(max(self._timeout, timedelta(seconds=self.settings.options.timeout)))
+            has_exception = isinstance(sys.exc_info()[1], Exception)
             try:
-                self.barrier(f"the end of the script{steps}", has_exception=isinstance(sys.exc_info()[1], Exception))
+                self.barrier(f"the end of the script{steps}", has_exception=has_exception, needs_weights=False)
             except _Withdrawn:
                 self.abort()
                 return

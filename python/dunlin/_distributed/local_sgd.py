@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
@@ -52,7 +53,9 @@ class LocalSgd:
         self._has_gradients = False
         #: For each model, a hook of each autograd graph that awaits its backward pass. Only the graph keeps it alive.
         self._pending_graphs = WeakKeyDictionary[nn.Module, WeakSet[Callable[..., None]]]()
-        job.answer_requests = self._answer_requests
+        #: For each model that has run a training pass since the last step, whether a pass may still be running.
+        self._is_in_pass = WeakKeyDictionary[nn.Module, bool]()
+        job.answer_requests, job.needs_weights = self._answer_requests, self._needs_weights
 
     @property
     def _steps(self) -> int:
@@ -95,10 +98,10 @@ class LocalSgd:
         self._replica.add(model, None)
         self._strategy.update_layout()  # A GAN has frozen some of these parameters by its first step.
 
-    def is_training(self, model: nn.Module) -> bool:
-        """Return whether an optimizer has trained `model` within one interval, unlike a teacher."""
-        recent = (model_id for model_id, steps in self._trained_at.items() if self._steps - steps <= self._interval)
-        return any(self._replica.models[model_id] is model for model_id in recent)
+    def before_forward(self, model: nn.Module) -> None:
+        """Record the start of a forward pass in training mode."""
+        if self._is_training(model):
+            self._is_in_pass[model] = True
 
     def await_backward(self, model: nn.Module, output: Any) -> None:
         """Track the graph of a forward pass until a backward pass reaches `model`, or the script discards the graph."""
@@ -108,6 +111,7 @@ class LocalSgd:
 
         def on_backward(_: Any) -> None:
             pending.clear()
+            self._track_backward(reference())
             # The gradient needs the weights of the forward pass. `before_step` writes the average again.
             if steps == self._steps and identical_at != self._identical_at:
                 self._weights.undo_average(reference())
@@ -116,10 +120,12 @@ class LocalSgd:
         for tensor in tree_leaves(output):
             if isinstance(tensor, Tensor) and tensor.grad_fn is not None:
                 tensor.grad_fn.register_prehook(on_backward)
+                self._set_in_pass(model, False)  # For an output of an unknown type, `reduce_bucket` ends the pass.
 
-    def reduce_bucket(self, bucket: Any) -> Tensor:
+    def reduce_bucket(self, model: ref[nn.Module], bucket: Any) -> Tensor:
         """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
         self._has_gradients = True
+        self._track_backward(model())
         return bucket.buffer()
 
     def reject_master_weights(self, optimizer: Optimizer, all_optimizers: Iterable[Optimizer]) -> None:
@@ -158,6 +164,7 @@ class LocalSgd:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Finish an optimizer step, which has been counted, and average the parameters if that is due."""
+        self._is_in_pass.clear()
         is_due = self._model_steps % self._interval == 0
         with self._job.communicating():
             if is_due:
@@ -175,7 +182,7 @@ class LocalSgd:
         """Request an average if the script is about to evaluate a model."""
         # While they train, scripts also put single layers or a teacher in evaluation mode.
         pending = (model for model, graphs in self._pending_graphs.items() if graphs)
-        if not self._has_model(module) or any(model is module or self.is_training(model) for model in pending):
+        if not self._has_model(module) or any(model is module or self._is_training(model) for model in pending):
             return
         optimized = {tensor for each in self._job.training.optimizers for tensor in optimized_parameters(each)}
         if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):
@@ -211,6 +218,31 @@ class LocalSgd:
 
     def _has_model(self, module: nn.Module) -> bool:
         return any(module is model for model in self._replica.models.values())
+
+    def _is_training(self, model: nn.Module) -> bool:
+        """Return whether an optimizer has trained `model` within one interval, unlike a teacher."""
+        recent = (model_id for model_id, steps in self._trained_at.items() if self._steps - steps <= self._interval)
+        return any(self._replica.models[model_id] is model for model_id in recent)
+
+    def _set_in_pass(self, model: nn.Module | None, is_in_pass: bool) -> None:
+        if model is not None and model in self._is_in_pass:
+            self._is_in_pass[model] = is_in_pass
+
+    def _track_backward(self, model: nn.Module | None) -> None:
+        """Keep `model` in a pass until the current backward pass ends, because that may run collectives."""
+        if torch._C._current_graph_task_id() != -1:  # `ddp.join()` also reduces buckets outside a backward pass.
+            self._set_in_pass(model, True)
+            torch.autograd.Variable._execution_engine.queue_callback(lambda: self._set_in_pass(model, False))
+
+    def _needs_weights(self) -> bool:
+        """Return whether this rank is between the start of a forward pass and the end of its backward pass, or steps.
+
+        Finished gradients do not prevent an average, because gradient accumulation may never apply the last ones.
+        """
+        return any(
+            is_in_pass or self._job.is_stepping or self._pending_graphs.get(model)
+            for model, is_in_pass in self._is_in_pass.items()
+        )
 
     def _make_identical(self) -> None:
         if self._identical_at != self._steps:
@@ -288,7 +320,7 @@ class LocalSgd:
         requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}
         steps = {header["steps"] for header in headers}
         # The parameters must not change between a forward pass and its backward pass.
-        if len(steps) == 1 and all(header["rank"] in requests or not header["is_mid_step"] for header in headers):
+        if len(steps) == 1 and all(header["rank"] in requests or not header["needs_weights"] for header in headers):
             self._average()
             return self._job.group.rank in requests
         # Ranks that are further ahead keep waiting, since the released ones may still request at the same step.

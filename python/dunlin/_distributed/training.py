@@ -34,8 +34,6 @@ class Training:
         #: Their optimizers, as an ordered set.
         self.optimizers = WeakKeyDictionary[Optimizer, None]()
         self.progress = Progress()
-        #: Under local SGD: whether a model that is being trained has run a forward pass since the last optimizer step.
-        self.is_mid_step = False
         #: Whether the script uses ``ddp.join()``, so that the ranks may have different numbers of batches.
         self.may_be_uneven = False
         #: For each rank, this process's progress when that rank last contributed to the model.
@@ -64,7 +62,7 @@ class Training:
 
     def count_step(self) -> None:
         """Count an optimizer step."""
-        done, self.is_mid_step = self.progress, False
+        done = self.progress
         self.progress = Progress(done.steps + 1, done.batches, done.samples)
 
     def count_contributions(self, ranks: Iterable[int]) -> None:

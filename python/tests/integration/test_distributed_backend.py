@@ -13,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from logging.handlers import BufferingHandler
 from threading import Timer
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import dunlin
@@ -945,6 +946,81 @@ def save_between_two_forward_passes():
 def test_an_average_before_a_backward_pass_keeps_the_gradient():
     scripts = save_before_backward, save_between_two_forward_passes
     assert_identical(launch(in_successive_groups, Settings("local:4"), *scripts))
+
+
+class Boxed(nn.Sequential):
+    """A model with an output in which Dunlin cannot find the tensors."""
+
+    def forward(self, points):
+        """Return an object that holds the logits."""
+        return SimpleNamespace(logits=super().forward(points))
+
+
+def save_after_leftover_batches(case):
+    """Return the state of rank 0 after two steps and a batch without a step."""
+    model = DistributedDataParallel(Boxed(mlp()) if case == "boxed" else mlp())
+    optimizer = sgd(model)
+
+    def loss(step):
+        output = model(batch(step)[0])
+        return cross_entropy(output.logits if case == "boxed" else output, batch(step)[1])
+
+    for step in range(2):
+        loss(step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    with model.no_sync() if case == "no_sync" else nullcontext():
+        last = loss(2)
+        if case == "discarded":
+            del last
+        elif case != "kept":
+            last.backward()
+    saved = [tensor.clone() for tensor in model.state_dict().values()] if launcher_rank() == 0 else None
+    if case != "kept":
+        dist.barrier()
+    if case == "trains on":
+        optimizer.step()
+    dist.destroy_process_group()
+    return saved, parameters(model)
+
+
+def test_leftover_batches_do_not_prevent_an_average():
+    cases = "plain", "no_sync", "boxed", "discarded", "kept", "trains on"
+    scripts = (partial(save_after_leftover_batches, case) for case in cases)
+    results = launch(in_successive_groups, Settings("local:4"), *scripts, ranks=3)
+    torch.testing.assert_close([saved for saved, _ in results[0]], [reference(2, interval=4)] * len(cases))
+    assert_identical([result[-1][1] for result in results])
+
+
+def save_while_rank_1_needs_its_weights(moment):
+    model = DistributedDataParallel(mlp())
+    train(model, optimizer := sgd(model), map(batch, range(2)))
+    trained = parameters(model)
+
+    def wait_at(current):
+        if current == moment:
+            if launcher_rank() == 0:
+                model.state_dict()
+            dist.barrier()
+            assert_identical([trained, parameters(model)])
+
+    model.module[0].register_forward_hook(lambda *_: wait_at("forward"))
+    model.module[0].weight.register_hook(lambda _: wait_at("backward"))
+    optimizer.register_step_pre_hook(lambda *_: wait_at("step"))
+    if launcher_rank() == 0:
+        wait_at(moment)
+        moment = None
+    loss = model(batch(1)[0]).sum()
+    wait_at("loss")
+    loss.backward()
+    optimizer.step()
+    return moment
+
+
+def test_a_rank_keeps_its_weights_during_a_pass_or_a_step():
+    moments = ["forward", "loss", "backward", "step"]
+    scripts = (partial(save_while_rank_1_needs_its_weights, moment) for moment in moments)
+    assert launch(in_successive_groups, Settings("local:4"), *scripts)[1] == moments
 
 
 def evaluate_after_a_teacher(evaluating):
