@@ -17,6 +17,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import device_mesh, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parametrize, prune
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 from torch.optim import Optimizer
 
 from .._parallel import outer_momentum
@@ -78,6 +81,10 @@ class Backend:
         if settings.options.interval:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
+            # These compute a weight before they delete its parameters, so a hook on the deletion would be too late.
+            _call_before(parametrize, "remove_parametrizations", lambda module, *_, **__: self._before_use(module))
+            for owner in (WeightNorm, SpectralNorm, prune.BasePruningMethod):
+                _call_before(owner, "remove", lambda _, module: self._before_use(module))
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
@@ -295,8 +302,8 @@ def _wrap(owners: list[Any], name: str, wrapper: Callable[..., Any]) -> None:
         setattr(owner, name, wrapped)
 
 
-def _call_before(owner: type, name: str, hook: Callable[..., None]) -> None:
-    """Make the method `name` call `hook` first. Unlike a module's hooks, this is not pickled with a model."""
+def _call_before(owner: object, name: str, hook: Callable[..., None]) -> None:
+    """Make the function `name` call `hook` first. Unlike a module's hooks, this is not pickled with a model."""
     hook = eager(hook)
 
     def call_both(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

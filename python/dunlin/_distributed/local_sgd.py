@@ -292,7 +292,14 @@ class LocalSgd:
         swapped = [
             name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in differing
         ]
-        if swapped:
+        if self._model_steps % self._interval and (removed := self._weights.removed()):
+            group.warn_once(
+                "removed",
+                f"the script removed or replaced parameter {removed[0]} before the last average of the replicas, so "
+                f"any weights computed from it have only the values of rank {group.rank}. To change the averaged "
+                "model, first call model.eval()",
+            )
+        elif swapped:
             group.warn_once(
                 "swap",
                 f"the script changed parameter {swapped[0]} after the last optimizer step, so rank {group.rank} "

@@ -33,6 +33,8 @@ class TrainedWeights:
         self._means: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
         #: The parameters that had other than their trained values during that average, and have not been restored.
         self._swapped: list[Slot] = []
+        #: The trained parameters that the script had removed from the models between the latest step and that average.
+        self._removed: list[Slot] = []
 
     def broadcast_buffers(self) -> dict[str, Tensor]:
         """Return the buffers that get the values of rank 0, by name."""
@@ -47,12 +49,13 @@ class TrainedWeights:
 
     def record_step(self) -> None:
         """Record the weights after an optimizer step."""
-        self._buffers, self._means, self._swapped = self._copy_buffers(), {}, []
+        self._buffers, self._means, self._swapped, self._removed = self._copy_buffers(), {}, [], []
 
     def average(self) -> None:
         """Average the trained weights with the other ranks. `write_average` applies the result."""
         values, changed = self._strategy.trained_values(), self._strategy.changed_slots()
         buffers = self._copy_buffers()
+        self._removed = self._absent([slot for slot in self._replica.slots if slot in values])
         # If all parameters have changed, a constraint cannot be distinguished from a swap.
         if self._constrained.issuperset(changed) and len(changed) < len(values):
             for slot in changed:
@@ -90,6 +93,14 @@ class TrainedWeights:
     def unaveraged(self) -> list[str]:
         """Return the names of the parameters that the script has changed and that the average has not replaced."""
         return [slot.name for slot in self._swapped]
+
+    def removed(self) -> list[str]:
+        """Return the names of the parameters that left the models before the average, and have not returned."""
+        return [slot.name for slot in self._absent(self._removed)]
+
+    def _absent(self, slots: list[Slot]) -> list[Slot]:
+        present = {parameter for model in self._replica.models.values() for parameter in model.parameters()}
+        return [slot for slot in slots if slot.parameter not in present]
 
     def _means_of(self, module: nn.Module | None) -> list[tuple[Tensor, Tensor, Tensor]]:
         keys = self._means if module is None else map(id, chain(module.parameters(), module.buffers()))

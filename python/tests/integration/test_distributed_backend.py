@@ -36,6 +36,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_value_ as clip_values
+from torch.nn.utils import parametrizations, parametrize, prune
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, Dataset
 
@@ -1148,6 +1149,55 @@ def change_a_finished_model():
 def test_replicas_that_end_differently_give_a_warning():
     scripts = change_a_finished_model, *(partial(end_with_a_local_parameter, is_frozen) for is_frozen in (False, True))
     assert launch(in_successive_groups, Settings("local:4"), *scripts) == [["checked"] * 3] * 2
+
+
+REPARAMETRIZATIONS = [
+    (parametrizations.weight_norm, lambda layer: parametrize.remove_parametrizations(layer, "weight")),
+    (parametrizations.spectral_norm, lambda layer: parametrize.remove_parametrizations(layer, "weight")),
+    (nn.utils.weight_norm, nn.utils.remove_weight_norm),
+    (nn.utils.spectral_norm, nn.utils.remove_spectral_norm),
+    (partial(prune.l1_unstructured, name="weight", amount=0.5), partial(prune.remove, name="weight")),
+]
+
+
+def remove_reparametrization(index, averages_first):
+    apply, remove = REPARAMETRIZATIONS[index]
+    model = mlp()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", FutureWarning)
+        apply(model[0])
+    train(DistributedDataParallel(model), sgd(model), map(batch, range(3)))
+    if averages_first:
+        model.state_dict()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        if launcher_rank() == 0:
+            remove(model[0])
+        dist.destroy_process_group()
+    return model.state_dict()
+
+
+def test_the_replicas_are_averaged_before_a_reparametrization_is_removed():
+    indices = range(len(REPARAMETRIZATIONS))
+    scripts = (partial(remove_reparametrization, index, first) for index in indices for first in (False, True))
+    states = launch(in_successive_groups, Settings("local:4"), *scripts)[0]
+    assert_identical([states[::2], states[1::2]])
+
+
+def end_with_a_replaced_parameter(steps, evaluates):
+    model = mlp()
+    train(DistributedDataParallel(model), sgd(model), map(batch, range(steps)))
+    model.train(not evaluates)
+    model[0].weight = nn.Parameter(model[0].weight.detach() * 2)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dist.destroy_process_group()
+    return ["removed or replaced parameter 0.weight" in str(warning.message) for warning in caught]
+
+
+def test_a_parameter_that_is_replaced_before_the_last_average_gives_a_warning():
+    scripts = (partial(end_with_a_replaced_parameter, *case) for case in [(3, False), (3, True), (4, False)])
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[[True], [], []]] * 2
 
 
 def merge_lora(evaluates):
