@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 import sys
+import traceback
 import warnings
 from collections.abc import Callable
 from functools import partial, wraps
@@ -36,8 +37,9 @@ from .process_group import NAME, ElasticProcessGroup, completed, unsupported
 from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
-#: The methods with which PEFT adds adapters to frozen weights. Those are never averaged, so the adapters must be first.
-_MERGE_METHODS = ("merge_and_unload", "merge_adapter")
+#: The methods with which PEFT computes frozen weights from adapters. Those are never averaged, so the adapters must be
+#: first. `merge_and_unload` may replace other layers before it calls the `merge` of a layer.
+_MERGE_METHODS = ("merge", "merge_and_unload", "add_weighted_adapter")
 
 
 class Backend:
@@ -177,8 +179,14 @@ class Backend:
     def _watch_merges(self, model: nn.Module) -> None:
         for owner in set(map(type, model.modules())).difference(self._module_types):
             self._module_types.add(owner)
-            for name in filter(partial(hasattr, owner), _MERGE_METHODS):
-                _call_before(owner, name, self._before_use)
+            if any(base.__module__.startswith("peft.") for base in owner.__mro__):
+                for name in filter(partial(hasattr, owner), _MERGE_METHODS):
+                    _call_before(owner, name, self._before_merge)
+
+    def _before_merge(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
+        # The LoRA layer for `MultiheadAttention` merges temporarily in every forward pass, with or without DDP.
+        if not any(frame.f_code.co_name == "_call_impl" for frame, _ in traceback.walk_stack(None)):
+            self._before_use(module)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""

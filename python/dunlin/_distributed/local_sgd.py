@@ -48,6 +48,8 @@ class LocalSgd:
         self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
+        #: The checksums of the frozen parameters at the latest requested average. Later changes are the script's own.
+        self._frozen_checksums: dict[str, int] = {}
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
         self._trainer: tuple[int, int] | None = None
         self._has_gradients = False
@@ -287,11 +289,16 @@ class LocalSgd:
             if not self._has_model(model)
             for name, parameter in model.named_parameters()
         }
-        headers = self._job.run("the comparison of the replicas", list, checksums=checksums, set_aside=set_aside)
-        differing = [name for name in checksums if len({header["checksums"].get(name) for header in headers}) > 1]
-        swapped = [
-            name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in differing
-        ]
+        own = {"current": checksums, "frozen": self._frozen_checksums, "set_aside": set_aside}
+        headers = self._job.run("the comparison of the replicas", list, checksums=own)
+
+        def differing(kind: str) -> list[str]:
+            others = [header["checksums"][kind] for header in headers]  # Another rank may have freed a model.
+            return [name for name, value in own[kind].items() if any(each.get(name, value) != value for each in others)]
+
+        current = set(differing("current"))
+        swapped = [name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in current]
+        frozen = [name for name in differing("frozen") if name in current]
         if self._model_steps % self._interval and (removed := self._weights.removed()):
             group.warn_once(
                 "removed",
@@ -306,22 +313,20 @@ class LocalSgd:
                 "keeps that value instead of the average of the replicas. To change the averaged model, first call "
                 "model.eval()",
             )
-        elif group.rank == 0 and (frozen := [name for name in differing if not parameters[name].requires_grad]):
+        elif group.rank == 0 and frozen:
             group.warn_once(
                 "frozen",
                 f"parameter {frozen[0]} differs between the ranks, because --strategy {self._job.settings.strategy} "
                 "does not average frozen parameters, such as those of a momentum encoder. Average it with all_reduce, "
                 "or use --strategy allreduce. If the script has merged an adapter into it, call model.eval() first",
             )
-        for name, own in set_aside.items() if group.rank == 0 else []:
-            # Another rank may already have freed the model.
-            if any(header["set_aside"].get(name, own) != own for header in headers):
-                group.warn_once(
-                    "set aside",
-                    f"parameter {name} differs between the ranks. It has not been averaged since the script wrapped a "
-                    "later model, because no optimizer trains it. Wrap all models before training, or average it with "
-                    "all_reduce",
-                )
+        if group.rank == 0 and (names := differing("set_aside")):
+            group.warn_once(
+                "set aside",
+                f"parameter {names[0]} differs between the ranks. It has not been averaged since the script wrapped a "
+                "later model, because no optimizer trains it. Wrap all models before training, or average it with "
+                "all_reduce",
+            )
 
     def _answer_requests(self, headers: list[Header]) -> bool:
         requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}
@@ -340,5 +345,7 @@ class LocalSgd:
         self._weights.average()
         self._idle = set(self._replica.slots)
         self._weights.write_average()
+        parameters = self._replica.parameters().items()
+        self._frozen_checksums = {name: checksum(tensor) for name, tensor in parameters if not tensor.requires_grad}
         self._identical_at, self._next_request = self._steps, self._steps + 1
         self._job.training.count_contributions(self._job.group.participants)

@@ -1200,23 +1200,62 @@ def test_a_parameter_that_is_replaced_before_the_last_average_gives_a_warning():
     assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[[True], [], []]] * 2
 
 
-def merge_lora(evaluates):
+def merge_lora(way, evaluates):
+    """Merge an adapter on rank 0, and return the weight."""
     peft = importlib.import_module("peft")
-    torch.manual_seed(0)
-    model = peft.get_peft_model(mlp(), peft.LoraConfig(r=2, target_modules=["0"]))
-    train(DistributedDataParallel(model), sgd(model), map(batch, range(6)))
+    model = peft.get_peft_model(inner := mlp(), peft.LoraConfig(r=2, target_modules=["0"]))
+    train(DistributedDataParallel(inner if way == "inner" else model), sgd(model), map(batch, range(6)))
     if evaluates:
         model.eval()
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        merged = parameters(model.merge_and_unload())
+        if launcher_rank() == 0 and way == "layer":
+            inner[0].merge()
+        elif launcher_rank() == 0 and way == "weighted":
+            model.add_weighted_adapter(["default"], [0.5], "scaled", combination_type="cat")
+            model.merge_and_unload(adapter_names=["scaled"])
+        elif launcher_rank() == 0:
+            model.merge_and_unload()
         dist.destroy_process_group()
-    return merged
+    return inner[0].weight.detach()
 
 
 def test_lora_is_averaged_before_it_is_merged():
-    results = launch(in_successive_groups, Settings("local:4"), partial(merge_lora, False), partial(merge_lora, True))
-    assert_identical([merged for result in results for merged in result])
+    ways = "model", "inner", "layer", "weighted"
+    scripts = (partial(merge_lora, way, evaluates) for way in ways for evaluates in (False, True))
+    merged = launch(in_successive_groups, Settings("local:4"), *scripts)[0]
+    assert_identical([merged[::2], merged[1::2]])
+
+
+class SelfAttention(nn.Module):
+    """A model with a `merge` method that is unrelated to adapters."""
+
+    def __init__(self):
+        super().__init__()
+        self.attention, self.head = nn.MultiheadAttention(6, 2), mlp()
+
+    @staticmethod
+    def merge(first, second):
+        """Return the sum of two branches."""
+        return first + second
+
+    def forward(self, points):
+        """Return the logits."""
+        return self.head(self.merge(points, self.attention(points, points, points)[0]))
+
+
+def merge_in_each_forward_pass():
+    peft = importlib.import_module("peft")
+    model = peft.get_peft_model(SelfAttention(), peft.LoraConfig(r=2, target_modules=["attention"]))
+    ddp, optimizer = DistributedDataParallel(model), sgd(model)
+    with patch.object(Averaging, "average", side_effect=AssertionError("a forward pass has requested an average")):
+        train(ddp, optimizer, map(batch, range(3)))
+        model(batch(3)[0])
+    return "checked"
+
+
+def test_a_merge_in_a_forward_pass_averages_nothing():
+    assert launch(in_group, Settings("local:4"), merge_in_each_forward_pass) == ["checked"] * 2
 
 
 def reduce_complex_gradients():
