@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 import torch.distributed as dist
@@ -60,14 +60,15 @@ class Backend:
         self._optimizers = WeakSet[Optimizer]()
         #: Under local SGD: the module classes that have been searched for `_MERGE_METHODS`.
         self._module_types = WeakSet[type]()
-        #: The backend that the script has asked for.
-        self._requested_name = NAME
+        #: The backend that the script has asked for, for each process group.
+        self._requested_names = WeakKeyDictionary[Any, str]()
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
         # These modules have each imported the functions by name.
         modules = [distributed_c10d, dist, device_mesh]
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
         _wrap([dist], "get_backend", self._get_backend)
+        _wrap([distributed_c10d, dist], "monitored_barrier", lambda *_, **__: unsupported("monitored_barrier"))
         # The function `spawn` hides the module with that name.
         spawners = [sys.modules["torch.multiprocessing.spawn"], torch.multiprocessing]
         _wrap(spawners, "start_processes", self._start_processes)
@@ -101,7 +102,8 @@ class Backend:
 
     def _init_process_group(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if dist.is_initialized():
-            return original(*args, **kwargs)  # This raises PyTorch's usual error.
+            original(*args, **kwargs)  # This raises PyTorch's usual error.
+            return
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
         position = {name: int(os.environ[name.upper()]) for name in ("rank", "world_size")}
         for name, value in position.items():
@@ -116,20 +118,25 @@ class Backend:
             self.job, self._local_sgd = Job(self._settings, connect(self._settings)), None
         if timeout := arguments.get("timeout"):
             self.job.set_timeout(timeout)
-        self._requested_name = arguments.get("backend") or ("nccl" if torch.cuda.is_available() else "gloo")
         self.is_used = True
         self.job.start()
-        return original(NAME, store=dist.HashStore(), **position)
+        original(NAME, store=dist.HashStore(), **position)
+        default_name = "nccl" if torch.cuda.is_available() else "gloo"
+        self._requested_names[dist.group.WORLD] = arguments.get("backend") or default_name
 
-    def _get_backend(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
+    def _get_backend(self, original: Callable[..., str], group: Any = None) -> str:
         """Return the name that the script expects. Ignite, for example, uses DDP only with the built-in backends."""
-        name = original(*args, **kwargs)
-        return self._requested_name.lower() if name == NAME else name
+        name = original(group)
+        return self._requested_names.get(group or dist.group.WORLD, name).lower()
 
-    def _new_group(self, original: Callable[..., Any], ranks: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def _new_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        ranks = arguments.get("ranks")
         if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
             unsupported(f"a subgroup, here of ranks {list(ranks)},")
-        return original(backend=NAME)
+        group = original(backend=NAME)
+        self._requested_names[group] = arguments.get("backend") or dist.get_backend()
+        return group
 
     def _start_processes(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not self.is_used:

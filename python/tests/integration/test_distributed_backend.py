@@ -1270,11 +1270,11 @@ def test_compression_rejects_complex_gradients():
 
 
 def backend_names():
-    return dist.get_backend(), dist.get_backend(dist.new_group())
+    return [dist.get_backend(group) for group in (None, dist.new_group(), dist.new_group(backend="NCCL"))]
 
 
 def test_the_script_sees_the_backend_that_it_asked_for():
-    assert launch(in_group, Settings("allreduce"), backend_names) == [("gloo", "gloo")] * 2
+    assert launch(in_group, Settings("allreduce"), backend_names) == [["gloo", "gloo", "nccl"]] * 2
 
 
 def join_with_buffers():
@@ -1481,6 +1481,8 @@ def unsupported_features():
         dist.new_group([0])
     with rejected("use torch.distributed.checkpoint.save"):
         importlib.import_module("torch.distributed.checkpoint").async_save({})
+    with rejected("monitored_barrier is not supported"):
+        dist.monitored_barrier()
     with rejected("point-to-point"):
         dist.send(torch.zeros(1), 1 - launcher_rank())
     with rejected("all_to_all"):
