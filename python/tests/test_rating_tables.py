@@ -132,8 +132,17 @@ def test_default_implicit_recommends_bestsellers_to_short_baskets():
     seen = train.groupby("user")["item"].agg(set)
     bestsellers = [[item for item in range(20) if item not in seen[user]][:10] for user in test["user"]]
     expected = np.mean([item in top for item, top in zip(test["item"], bestsellers, strict=True)])
-    assert dunlin.train("implicit", train, test).metrics["test_recall"] > 0.9 * expected
+    assert dunlin.train("implicit", train, test).metrics["test_recall"] > 0.8 * expected
     assert dunlin.train("implicit", train, test, set={"density": "pairs"}).metrics["test_recall"] < 0.5 * expected
+
+
+def test_one_bestseller_does_not_erase_the_niches_of_implicit():
+    random, users = np.random.default_rng(0), np.arange(60_000) // 6
+    niches = pd.DataFrame({"user": users, "item": 1 + 40 * (users % 30) + random.integers(40, size=len(users))})
+    niches = niches.drop_duplicates()
+    test = niches.groupby("user").tail(1)
+    train = pd.concat([niches.drop(test.index), pd.DataFrame({"user": range(0, 10_000, 2), "item": 0})])
+    assert dunlin.train("implicit", train, test).metrics["test_recall"] > 0.23  # Nine of 35 unseen items give 0.26.
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -199,9 +199,9 @@ def test_kmeans_distances_include_rare_features_beside_large_ones(lanes):
         assert model.metrics[metric] == pytest.approx(1 - 1 / rows, abs=1e-5)
 
 
-def write_interactions(path):
-    """Writes `counts()` as users and items, with each count as that many lines."""
-    matrix = counts().tocoo()
+def write_interactions(path, matrix=None):
+    """Writes `matrix` or `counts()` as users and items, with each count as that many lines."""
+    matrix = sparse.coo_matrix(counts() if matrix is None else matrix)
     lines = np.repeat(np.c_[matrix.row, matrix.col, np.ones(matrix.nnz)], matrix.data.astype(int), axis=0)
     np.savetxt(path, lines, "%d", ",", header="user,item,count", comments="")
     return path
@@ -270,18 +270,26 @@ def test_implicit_counts_the_pairs_of_all_workers(tmp_path):
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("density", ["per_item", "pairs"])
 def test_automatic_penalty_of_implicit_matches_its_formula(tmp_path, density, is_sharded):
-    train, users = write_interactions(tmp_path / "train.csv"), counts().getnnz(axis=0).astype(float)
-    pairs = users.sum()
-    uniform = min(np.sqrt(pairs / ROWS) + np.sqrt(pairs / COLUMNS), pairs / np.sqrt(ROWS * COLUMNS) / 4)
-    skew = np.sqrt(np.average(users * (1 - users / ROWS), weights=users) - users.mean())
-    assert skew > 1.5 * uniform
+    matrix = np.vstack([counts().toarray(), np.tile(np.eye(2, COLUMNS), (1000, 1))])  # Visitors with one click.
+    users, confidences, preferences = (matrix > 0).sum(axis=0), 1 + 3 * matrix, matrix > 0
+    pairs, rows = users.sum(), len(matrix)
+    penalty = 2 * min(np.sqrt(pairs / rows) + np.sqrt(pairs / COLUMNS), pairs / np.sqrt(rows * COLUMNS) / 4)
+    excess_variance = np.average(users * (1 - users / rows), weights=users) - users.mean()
+    per_user = 0
+    if density == "per_item":
+        penalty *= 3
+        per_user = (4 * excess_variance / penalty - penalty) / np.average(users, weights=users)
+        assert per_user * users.max() > 0.2 * penalty
+    item_penalties = (penalty + per_user * users)[:, None]
 
-    def fit(**settings):
-        settings.update(rank=4, alpha=3, shard_features=is_sharded)
-        return dunlin.train("implicit", train, set=settings, lanes=3, workers=2, epochs=2).table("items")
-
-    expected = fit(regularisation=2 * (skew if density == "per_item" else uniform))
-    np.testing.assert_allclose(fit(density=density), expected, atol=1e-5)
+    settings = {"rank": 4, "alpha": 3, "cg_steps": 8, "density": density, "shard_features": is_sharded}
+    train = write_interactions(tmp_path / "train.csv", matrix)
+    model = dunlin.train("implicit", train, set=settings, lanes=3, workers=2, epochs=2)
+    P, Q = (model.table(table).astype(float) for table in ("users", "items"))
+    errors = preferences - P @ Q.T
+    np.testing.assert_allclose((confidences * errors).T @ P, item_penalties * Q, rtol=1e-4, atol=2e-3)
+    objective = (confidences * errors**2).sum() + penalty * (P**2).sum() + (item_penalties * Q**2).sum()
+    assert model.metrics["train_objective"] == pytest.approx(objective / rows, rel=1e-5)
 
 
 @pytest.mark.filterwarnings("ignore:the mean count")

@@ -50,7 +50,7 @@ use dunlin::sharding::DynSharded;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
-use penalty::PairStatistics;
+use penalty::AutoPenalty;
 pub(crate) use penalty::Penalty;
 use rows::{CountLists, PaddedRows};
 use serde::{Deserialize, Serialize};
@@ -78,8 +78,8 @@ const USER_GRAM: usize = 5;
 /// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same
 /// λ.
 const PAIR_COUNT: usize = 6;
-/// Likewise, the [skew](penalty) of the items.
-const SKEW: usize = 7;
+/// The automatic λ and κ, if they depend on the users of each item; see `implicit/penalty.rs`.
+const PENALTY: usize = 7;
 
 /// The number of items that are updated together. The copies of their rows stay in the CPU cache.
 const UPDATED_ITEMS: usize = 128;
@@ -99,8 +99,8 @@ pub struct Implicit {
     has_explicit_steps: bool,
     /// What λ depends on, or [`Density::Lines`] if it is explicit.
     density: Density,
-    /// The result of the survey, which the run copies to the tables [`PAIR_COUNT`] and [`SKEW`].
-    surveyed: OnceLock<PairStatistics>,
+    /// The result of the survey, which the run copies to the tables [`PAIR_COUNT`] and [`PENALTY`].
+    surveyed: OnceLock<AutoPenalty>,
     /// See [`Options::weighted_penalty`].
     is_penalty_weighted: bool,
     /// Whether the run ends before the users have their first update.
@@ -137,16 +137,16 @@ impl Implicit {
             TableSpec::new("item_along", working_rows, rank).working(),
             TableSpec::new("user_gram", rank, rank).axis(Axis::Whole).working(),
         ];
-        let scalar = |name| TableSpec::new(name, 1, 1).axis(Axis::Whole).element(Type::F64);
-        tables.extend((self.density != Density::Lines).then(|| scalar("pairs")));
-        tables.extend((self.density == Density::PerItem).then(|| scalar("skew")));
+        let one_row = |name, width| TableSpec::new(name, 1, width).axis(Axis::Whole).element(Type::F64);
+        tables.extend((self.density != Density::Lines).then(|| one_row("pairs", 1)));
+        tables.extend((self.density == Density::PerItem).then(|| one_row("penalty", 2)));
         Plan { in_parts: true, ..Plan::new(tables) }
     }
 
-    /// Returns the weights of the L2 penalty.
-    pub(crate) fn penalty(&self, params: &Params) -> Penalty {
+    /// Returns the weights of the L2 penalty on a user.
+    pub(crate) fn user_penalty(&self, params: &Params) -> Penalty {
         let lambda = match self.config.regularisation {
-            0.0 => self.statistics(params).lambda(&self.shape, self.config.alpha) as f32,
+            0.0 => self.auto_penalty(params).lambda as f32,
             explicit => explicit as f32,
         };
         match self.is_penalty_weighted {
@@ -155,28 +155,39 @@ impl Implicit {
         }
     }
 
-    fn statistics(&self, params: &Params) -> PairStatistics {
-        let read = |table| params.table::<f64>(table).row(0)[0];
+    fn item_penalty(&self, params: &Params) -> Penalty {
+        let Penalty { per_row, per_pair } = self.user_penalty(params);
+        Penalty { per_row, per_pair: per_pair + self.auto_penalty(params).kappa as f32 }
+    }
+
+    fn auto_penalty(&self, params: &Params) -> AutoPenalty {
+        let row = |table| params.table::<f64>(table).row(0);
         match self.density {
-            Density::Lines => PairStatistics::of_lines(&self.shape),
-            Density::Pairs => PairStatistics { pairs: read(PAIR_COUNT), skew: 0.0 },
-            Density::PerItem => PairStatistics { pairs: read(PAIR_COUNT), skew: read(SKEW) },
+            Density::Lines => self.uniform_penalty(self.shape.entries as f64),
+            Density::Pairs => self.uniform_penalty(row(PAIR_COUNT)[0]),
+            Density::PerItem => {
+                AutoPenalty { pairs: row(PAIR_COUNT)[0], lambda: row(PENALTY)[0], kappa: row(PENALTY)[1] }
+            }
         }
     }
 
-    /// Writes the tables that [`Implicit::statistics`] reads. A library's own training loop may skip the survey.
-    fn store_statistics(&self, params: &mut Params) {
-        let PairStatistics { pairs, skew } =
-            self.surveyed.get().copied().unwrap_or_else(|| PairStatistics::of_lines(&self.shape));
+    fn uniform_penalty(&self, pairs: f64) -> AutoPenalty {
+        AutoPenalty::uniform(pairs, &self.shape, self.config.alpha)
+    }
+
+    /// Writes the tables that [`Implicit::auto_penalty`] reads. A library's own training loop may skip the survey.
+    fn store_penalty(&self, params: &mut Params) {
+        let AutoPenalty { pairs, lambda, kappa } =
+            self.surveyed.get().copied().unwrap_or_else(|| self.uniform_penalty(self.shape.entries as f64));
         if self.density != Density::Lines {
             params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = pairs;
         }
         if self.density == Density::PerItem {
-            params.table_mut::<f64>(SKEW).row_mut(0)[0] = skew;
+            params.table_mut::<f64>(PENALTY).row_mut(0).copy_from_slice(&[lambda, kappa]);
         }
     }
 
-    fn survey_pairs(&self, data: &mut Survey) -> Result<PairStatistics> {
+    fn survey_penalty(&self, data: &mut Survey) -> Result<AutoPenalty> {
         let add = |counts: &mut Vec<u32>, block: &Block| {
             // `begin` reports an invalid block.
             if self.check_block(block).is_ok() {
@@ -190,7 +201,8 @@ impl Implicit {
         let merge = |counts: &mut Vec<u32>, others: Vec<u32>| {
             counts.iter_mut().zip(others).for_each(|(count, other)| *count = count.saturating_add(other));
         };
-        Ok(PairStatistics::of_items(&data.all_reduce(vec![0; self.items], add, merge)?, self.users))
+        let users_per_item = data.all_reduce(vec![0; self.items], add, merge)?;
+        Ok(AutoPenalty::new(&users_per_item, &self.shape, self.config.alpha))
     }
 
     fn check_block(&self, block: &Block) -> Result<()> {
@@ -306,10 +318,11 @@ impl Implicit {
         params: &Params,
         sums: &mut Sums,
     ) {
-        let (users, pair_penalty) = (&self.users_of(block, params), self.penalty(params).per_pair);
+        let users = &self.users_of(block, params);
+        let pair_penalties = [self.user_penalty(params).per_pair, self.item_penalty(params).per_pair];
         sums.add(
             "objective",
-            simd::run(isa::level(), WeightedLoss { lists, users, items, gram, pair_penalty }),
+            simd::run(isa::level(), WeightedLoss { lists, users, items, gram, pair_penalties }),
         );
         sums.add("squares", users.squared_norm());
     }
@@ -324,7 +337,7 @@ impl Implicit {
         users: &PaddedRows,
         params: &mut Params,
     ) {
-        let penalty = self.penalty(params);
+        let penalty = self.item_penalty(params);
         let mut sums = params.table_mut::<f32>(ITEM_SUMS);
         let out = |item: usize, partial_sums: &[f32]| {
             sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
@@ -401,11 +414,11 @@ impl Algorithm for Implicit {
         Ok(1 + self.cg_steps)
     }
 
-    /// Also counts the pairs, and tells the sharded solver its steps, because it runs a whole epoch in the first clock.
+    /// Also chooses the penalty, and tells the sharded solver its steps, because it runs a whole epoch in the first clock.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if self.density != Density::Lines {
-            let statistics = self.survey_pairs(data)?;
-            self.sharded.as_ref().map_or(self, |solver| &solver.model).surveyed.get_or_init(|| statistics);
+            let penalty = self.survey_penalty(data)?;
+            self.sharded.as_ref().map_or(self, |solver| &solver.model).surveyed.get_or_init(|| penalty);
         }
         if let Some(solver) = &self.sharded {
             let steps = self.steps_in(data.clocks_per_epoch(1 + self.cg_steps))?;
@@ -418,7 +431,7 @@ impl Algorithm for Implicit {
         self.check_block(unit.block)?;
         // The lanes' changes to a table are summed.
         if unit.block.id == 0 && self.sharded.is_none() {
-            self.store_statistics(params);
+            self.store_penalty(params);
         }
         Ok(BlockCounts::default())
     }
@@ -440,7 +453,7 @@ impl Algorithm for Implicit {
             return Ok(());
         }
         let (items, gram) = (self.item_rows(params, ITEMS), self.item_gram(params).clone());
-        let settings = (self.penalty(params), steps);
+        let settings = (self.user_penalty(params), steps);
         let users = self.solve_users(unit.block, &lists_by(USERS), (&items, &gram), settings, params);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
         for row in 0..rank {
@@ -484,7 +497,7 @@ impl Algorithm for Implicit {
         }
         let rank = self.config.rank;
         let gram = PaddedRows::from_table(params.table(USER_GRAM), 0..rank, rank);
-        let penalty = self.penalty(params);
+        let penalty = self.item_penalty(params);
         for first in (0..self.items).step_by(UPDATED_ITEMS) {
             let items = first..self.items.min(first + UPDATED_ITEMS);
             let read = |table: usize| PaddedRows::from_table(params.table(table), items.clone(), rank);
@@ -538,7 +551,7 @@ impl Algorithm for Implicit {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let objective =
-            train.get("objective") + f64::from(self.penalty(params).per_row) * train.get("squares");
+            train.get("objective") + f64::from(self.user_penalty(params).per_row) * train.get("squares");
         let mut metrics = vec![("train_objective", objective / self.users.max(1) as f64)];
         let names = ["test_precision", "test_recall", "test_ndcg", "test_map"];
         metrics.extend(
@@ -557,7 +570,7 @@ impl Algorithm for Implicit {
                 "with weighted_penalty, the first epoch leaves the users random; train for longer".into(),
             );
         }
-        let pairs = Some(self.statistics(params).pairs).filter(|pairs| *pairs > 0.0)?;
+        let pairs = Some(self.auto_penalty(params).pairs).filter(|pairs| *pairs > 0.0)?;
         let mean_count = self.shape.mean_target * self.shape.entries as f64 / pairs;
         let cg_steps = self.config.cg_steps_warning(mean_count, self.cg_steps);
         self.config.confidence_warning(mean_count).or(cg_steps.filter(|_| !self.has_explicit_steps))

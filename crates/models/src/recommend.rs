@@ -116,7 +116,7 @@ impl Scorer {
                 let options: implicit::Options = settings(saved)?;
                 let (model, _) =
                     options.build(&TrainingContext::single_lane(StrategyKind::AllReduce, shape))?;
-                let penalty = model.penalty(&saved.params);
+                let penalty = model.user_penalty(&saved.params);
                 (options.config.rank, 0.0, Objective::Implicit { alpha: options.config.alpha, penalty })
             }
             other => {

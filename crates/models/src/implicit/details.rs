@@ -58,7 +58,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         table("user_gram", "rank x rank", "Gram matrix of the user factors (working memory)"),
         table("pairs", "1 x 1", "for regularisation=0: the number of distinct pairs with a positive count"),
-        table("skew", "1 x 1", "for regularisation=0: how much more noise the popular items have than an average one"),
+        table("penalty", "1 x 2", "for regularisation=0: λ, and the addition to an item's λ for each of its users"),
     ],
     metrics: &[
         metric(

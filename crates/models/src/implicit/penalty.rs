@@ -4,18 +4,25 @@
 //! that are only noise. For items of equal popularity, that is the noise level of a random matrix of this size and density
 //! (Bai and Yin 1993), capped at a quarter of the top singular value.
 //!
-//! A popular item has more noise: if n of the users have it, its column has the variance n (1 − n / users). Under a weak
-//! penalty, each such item takes a factor of its own, which reproduces its column and so never recommends it. The *skew* is
-//! the noise that the item of a random pair has in addition to that of an average item.
+//! A popular item has more noise: if n of the users have it, its column has the variance n (1 − n / users). Under that
+//! penalty, λ₀, each such item would take a factor of its own, which reproduces its column and so never recommends it. λ
+//! therefore rises toward the *skew*, the excess noise of a random pair's item. A much larger λ would erase the factors of niche
+//! items, so the rest comes from adding κ to an item's penalty for each of its users. A column is shrunk by the geometric mean
+//! of the penalties on its item and on the users.
 //!
 //! ```text
 //! noise level        = √(pairs / users) + √(pairs / items)
 //! top singular value = pairs / √(users · items)
-//! skew               = √(Σ n · n (1 − n / users) / pairs − pairs / items), or 0
-//! λ                  = √(1 + α) · max(min(noise level, top singular value / 4), skew)
+//! λ₀                 = √(1 + α) · min(noise level, top singular value / 4)
+//! skew²              = (1 + α) · (Σ n · n (1 − n / users) / pairs − pairs / items)
+//! λ                  = skew, limited to [λ₀, 3 λ₀]
+//! skew²              = λ (λ + κ Σ n² / pairs), unless that makes κ negative
 //! ```
 
 use dunlin::Shape;
+
+/// The largest ratio of λ to λ₀.
+const MAX_INCREASE: f64 = 3.0;
 
 /// The weight of the squared norm of a user's or an item's factors.
 #[derive(Clone, Copy, Debug)]
@@ -33,33 +40,38 @@ impl Penalty {
     }
 }
 
-/// The statistics on which the automatic λ depends, besides the numbers of users and items.
+/// The automatic penalty, and the number of pairs that it is based on.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PairStatistics {
+pub(super) struct AutoPenalty {
     pub(super) pairs: f64,
-    pub(super) skew: f64,
+    pub(super) lambda: f64,
+    pub(super) kappa: f64,
 }
 
-impl PairStatistics {
-    /// Takes each line of the input for a distinct pair, and ignores the skew.
-    pub(super) fn of_lines(shape: &Shape) -> PairStatistics {
-        PairStatistics { pairs: shape.entries as f64, skew: 0.0 }
+impl AutoPenalty {
+    /// Returns the penalty for items of equal popularity.
+    pub(super) fn uniform(pairs: f64, shape: &Shape, alpha: f64) -> AutoPenalty {
+        let [count, users, items] =
+            [pairs, shape.rows as f64, shape.columns as f64].map(|size| size.max(1.0));
+        let noise_level = (count / users).sqrt() + (count / items).sqrt();
+        let top_singular_value = count / (users * items).sqrt();
+        AutoPenalty {
+            pairs,
+            lambda: (1.0 + alpha).sqrt() * noise_level.min(0.25 * top_singular_value),
+            kappa: 0.0,
+        }
     }
 
-    pub(super) fn of_items(users_per_item: &[u32], users: usize) -> PairStatistics {
-        let counts = || users_per_item.iter().copied().map(f64::from);
-        let pairs: f64 = counts().sum();
-        let variances: f64 = counts().map(|count| count * count * (1.0 - count / users as f64)).sum();
-        let excess_variance = variances / pairs.max(1.0) - pairs / users_per_item.len() as f64;
-        PairStatistics { pairs, skew: excess_variance.max(0.0).sqrt() }
-    }
-
-    /// Returns the automatic λ.
-    pub(super) fn lambda(self, shape: &Shape, alpha: f64) -> f64 {
-        let [pairs, users, items] =
-            [self.pairs, shape.rows as f64, shape.columns as f64].map(|size| size.max(1.0));
-        let noise_level = (pairs / users).sqrt() + (pairs / items).sqrt();
-        let top_singular_value = pairs / (users * items).sqrt();
-        (1.0 + alpha).sqrt() * noise_level.min(0.25 * top_singular_value).max(self.skew)
+    pub(super) fn new(users_per_item: &[u32], shape: &Shape, alpha: f64) -> AutoPenalty {
+        let sum_of_powers =
+            |power| users_per_item.iter().map(|count| u128::from(*count).pow(power)).sum::<u128>() as f64;
+        let [pairs, squares, cubes] = [1, 2, 3].map(sum_of_powers);
+        let uniform = AutoPenalty::uniform(pairs, shape, alpha);
+        let excess_variance =
+            (squares - cubes / shape.rows as f64) / pairs.max(1.0) - pairs / shape.columns as f64;
+        let skew = ((1.0 + alpha) * excess_variance.max(0.0)).sqrt();
+        let lambda = skew.clamp(uniform.lambda, MAX_INCREASE * uniform.lambda);
+        let kappa = if skew > lambda { (skew * skew / lambda - lambda) * pairs / squares } else { 0.0 };
+        AutoPenalty { pairs, lambda, kappa }
     }
 }

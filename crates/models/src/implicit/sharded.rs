@@ -82,7 +82,7 @@ impl Sharded for ShardedImplicit {
             state.store_owned_factors();
         }
         params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
-        self.model.store_statistics(params);
+        self.model.store_penalty(params);
         self.publish_items(group, &mut lanes_of(&mut first))
     }
 
@@ -177,7 +177,8 @@ impl ShardedImplicit {
     ) -> Result<PaddedRows> {
         let (model, mut grams) = (&self.model, Vec::new());
         for (index, Lane { layout, items, item_gram, .. }) in lanes.iter().map(|lane| &**lane).enumerate() {
-            let (settings, mut gram) = ((model.penalty(params), self.steps()), vec![0.0; items.rank.pow(2)]);
+            let (settings, mut gram) =
+                ((model.user_penalty(params), self.steps()), vec![0.0; items.rank.pow(2)]);
             group.for_each_block(index, &mut |index, rows| {
                 let lists = layout.lists(model, USERS, index, rows.block());
                 let users = model.solve_users(rows.block(), &lists, (items, item_gram), settings, params);
@@ -197,7 +198,7 @@ impl ShardedImplicit {
         gram: &PaddedRows,
         params: &Params,
     ) -> Result<()> {
-        let (count, penalty, steps) = (layout.private_count, self.model.penalty(params), self.steps());
+        let (count, penalty, steps) = (layout.private_count, self.model.item_penalty(params), self.steps());
         group.for_each_block(index, &mut |index, rows| {
             let lists = &layout.lists(&self.model, ITEMS, index, rows.block());
             let fixed = &self.model.users_of(rows.block(), params);
@@ -226,7 +227,7 @@ impl ShardedImplicit {
                 .restricted_to(lanes.iter().map(|lane| &lane.layout.shared))
                 .reduce(&mut sums, gram.chunks)?;
             for (lane, StepVectors { sums, direction, residual }) in lanes.iter_mut().zip(&mut vectors) {
-                let (is_first_clock, penalty) = (step == 0, self.model.penalty(params));
+                let (is_first_clock, penalty) = (step == 0, self.model.item_penalty(params));
                 let x = lane.items.rows_from_mut(lane.layout.private_count);
                 simd::run(
                     isa::level(),
@@ -252,7 +253,7 @@ impl ShardedImplicit {
         kind: SumKind,
         params: &Params,
     ) -> Result<()> {
-        let (first, penalty) = (layout.private_count, self.model.penalty(params));
+        let (first, penalty) = (layout.private_count, self.model.item_penalty(params));
         let unknowns =
             if kind == SumKind::Residual { items.rows_from(first) } else { direction.rows_from(0) };
         sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);

@@ -319,13 +319,13 @@ impl Kernel for ItemStep<'_> {
 
 /// A kernel that computes Σ (1 + w) ([w > 0] − x·y)² over all users x and items y. It evaluates xᵀ G x with
 /// `gram` = Σ y yᵀ, as if no pair were observed, and then corrects for the observed pairs. It also adds
-/// `pair_penalty` (|x|² + |y|²) for each of those.
+/// |x|² and |y|², weighted by `pair_penalties`, for each of those.
 pub(super) struct WeightedLoss<'a> {
     pub(super) lists: &'a CountLists,
     pub(super) users: &'a PaddedRows,
     pub(super) items: &'a PaddedRows,
     pub(super) gram: &'a PaddedRows,
-    pub(super) pair_penalty: f32,
+    pub(super) pair_penalties: [f32; 2],
 }
 
 impl Kernel for WeightedLoss<'_> {
@@ -346,11 +346,12 @@ impl Kernel for WeightedLoss<'_> {
             for (score, weight) in scores.iter().zip(weights) {
                 total += f64::from((1.0 + weight) * (1.0 - score) * (1.0 - score) - score * score);
             }
-            if self.pair_penalty > 0.0 {
-                let user_squares = dot(simd, x, x);
+            let [user_penalty, item_penalty] = self.pair_penalties;
+            if user_penalty + item_penalty > 0.0 {
+                let user_term = user_penalty * dot(simd, x, x);
                 for item in ids {
                     let y = self.items.row(*item as usize);
-                    total += f64::from(self.pair_penalty * (user_squares + dot(simd, y, y)));
+                    total += f64::from(user_term + item_penalty * dot(simd, y, y));
                 }
             }
         }
