@@ -2,6 +2,7 @@
 
 import dunlin
 import numpy as np
+import pandas as pd
 import pytest
 import scipy.sparse as sp
 from sklearn.datasets import load_breast_cancer, load_wine
@@ -176,3 +177,13 @@ def test_plbfgs_gives_identical_weights_for_dense_and_sparse_rows(model, classes
     assert np.count_nonzero(X) < X.size / 4
     assert np.any(dense.table("weights"))
     np.testing.assert_array_equal(dense.table("weights"), sparse.table("weights"))
+
+
+@pytest.mark.parametrize(("numeric_columns", "unit"), [(3, 1e-2), (3, 1e-5), (10, 1e-2)])
+@pytest.mark.parametrize("model", ["softmax", "svm", "ds-softmax"])
+def test_one_category_beside_small_numbers_is_not_taken_for_text(model, numeric_columns, unit):
+    random = np.random.default_rng(0)
+    X = random.random((4000, numeric_columns))
+    shops = pd.Categorical(random.integers(1000, size=len(X)).astype(str))
+    table = pd.DataFrame(unit * X).add_prefix("rate").assign(shop=shops, label=X[:, 0] > X[:, 1])
+    assert dunlin.train(model, table[:3500], table[:3500:7].assign(shop=shops[0])).metrics["test_accuracy"] > 0.9

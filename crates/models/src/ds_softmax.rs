@@ -52,9 +52,7 @@ pub use reserve::Reserve;
 use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Objective, Plbfgs};
-use crate::linear::selection::{
-    MAX_CORRELATED_FEATURES, STANDARDIZE_ADVICE, check_condition, is_normalized_text,
-};
+use crate::linear::selection::{MAX_CORRELATED_FEATURES, STANDARDIZE_ADVICE, check_condition};
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
@@ -335,7 +333,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
         let bias = match bias {
             // A column of ones would dominate rows of unit norm and slow the convergence of the reserve
             // class, so no intercept is fitted. The table keeps its intercept column, which stays zero.
-            Bias::Auto if context.lanes > 1 && !uses_pcg && is_normalized_text(shape) => Bias::None,
+            Bias::Auto if context.lanes > 1 && !uses_pcg && objective.is_text => Bias::None,
             _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
         let model = DsSoftmax {

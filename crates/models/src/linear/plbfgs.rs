@@ -217,6 +217,8 @@ pub(crate) struct Objective {
     /// The kind of intercept. [`Bias::Auto`] is treated as [`Bias::Free`].
     pub(crate) bias: Bias,
     pub(crate) standardize: Standardize,
+    /// Whether the rows resemble TF-IDF vectors.
+    pub(crate) is_text: bool,
 }
 
 impl Objective {

@@ -58,8 +58,16 @@ fn condition_estimate(c: f64, shape: &Shape) -> f64 {
 }
 
 /// Returns whether the rows are sparse and their mean squared norm is at most 1, as for TF-IDF vectors.
-pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
-    shape.mean_square <= 1.001 && 8 * (shape.entries / shape.rows.max(1)) < shape.columns
+///
+/// A table with one categorical column and small numbers nearly fits that description, but its rows are short, or slightly
+/// longer than 1. Earlier versions of the rules took it for text, and so did not standardize it.
+fn is_normalized_text(shape: &Shape, rules_version: u8) -> bool {
+    let nonzeros_per_row = shape.entries / shape.rows.max(1);
+    let (min_nonzeros, max_mean_square) =
+        if rules_version >= 8 { (MIN_WORDS_PER_ROW, 1.00001) } else { (0, 1.001) };
+    shape.mean_square <= max_mean_square
+        && nonzeros_per_row >= min_nonzeros
+        && 8 * nonzeros_per_row < shape.columns
 }
 
 /// Returns whether the rows are like TF-IDF vectors, but have so few features that their statistics would suggest a table.
@@ -83,7 +91,7 @@ fn may_be_unscaled_table(objective: &Objective, shape: &Shape) -> bool {
 pub(crate) fn unstandardized_warning(objective: &Objective, context: &TrainingContext) -> Option<String> {
     let is_affected = objective.standardize == Standardize::Auto
         && !matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp)
-        && !is_normalized_text(context.shape)
+        && !objective.is_text
         && may_be_unscaled_table(objective, context.shape);
     is_affected.then(|| {
         format!(
@@ -109,7 +117,8 @@ impl<C> ExtendedConfig<C> {
             Standardize::Auto if self.rules_version >= 7 && has_small_vocabulary(shape) => Standardize::Never,
             choice => choice,
         };
-        Objective { model, loss, c, is_l1: false, bias, standardize }
+        let is_text = is_normalized_text(shape, self.rules_version);
+        Objective { model, loss, c, is_l1: false, bias, standardize, is_text }
     }
 
     fn effective_standardize(&self, bias: Bias) -> Standardize {
@@ -332,5 +341,5 @@ fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
     }
     let curvature = if matches!(loss, Loss::Logistic | Loss::Softmax) { 0.25 } else { 2.0 };
     context.lanes as f64 * curvature * condition_estimate(c, shape) <= MAX_DUAL_CONDITION
-        && (!may_standardize || is_normalized_text(shape))
+        && (!may_standardize || objective.is_text)
 }
