@@ -39,7 +39,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "scaling",
             "deviation or range",
-            "when unit=0 selects 1: for a standard deviation from 0.75 to 2, or for a range of about 1 to 18",
+            "when unit=0 selects 1: for a standard deviation from 0.75 to 1.5, or for a range of about 1 to 18",
         )
         .before("range"),
         setting(

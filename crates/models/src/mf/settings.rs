@@ -6,13 +6,17 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
 /// The standard deviations that the default rate and penalty suit, such as those of ratings from 1 to 5.
-const STAR_DEVIATIONS: RangeInclusive<f64> = 0.75..=2.0;
+const STAR_DEVIATIONS: RangeInclusive<f64> = 0.75..=1.5;
 
-/// For [`Scaling::Range`], the interval for half of the largest standard deviation that the mean and the range allow.
+/// For [`Scaling::Range`], the interval for half of [`max_deviation`].
 const UNSCALED_RANGE: RangeInclusive<f64> = 0.25..=4.5;
 
 /// The distance from the mean, in standard deviations, from which a rating counts as an outlier.
 const OUTLIER_DEVIATIONS: f64 = 20.0;
+/// Frequent outliers inflate the deviation, so a rating also counts as one if it is this many times as far from the mean as the
+/// opposite extreme, unless the range is at most [`MAX_STAR_RANGE`].
+const OUTLIER_ASYMMETRY: f64 = 10.0;
+const MAX_STAR_RANGE: f64 = 10.0;
 
 /// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard
 /// deviation but could destabilize a step.
@@ -167,14 +171,11 @@ impl Options {
         if self.config.unit > 0.0 {
             return self.config.unit as f32;
         }
-        let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
-        let unit = standard_deviation(shape).max(MIN_UNIT_FRACTION * (high - low));
+        let range = f64::from(shape.max_target) - f64::from(shape.min_target);
+        let unit = standard_deviation(shape).max(MIN_UNIT_FRACTION * range);
         let is_unscaled = match self.scaling {
             Scaling::Deviation => STAR_DEVIATIONS.contains(&unit),
-            // The bound is from Bhatia and Davis (2000).
-            Scaling::Range => {
-                UNSCALED_RANGE.contains(&(((high - mean) * (mean - low)).max(0.0).sqrt() / 2.0))
-            }
+            Scaling::Range => UNSCALED_RANGE.contains(&(max_deviation(shape) / 2.0)),
         };
         if is_unscaled || !(unit as f32).is_normal() { 1.0 } else { unit as f32 }
     }
@@ -199,14 +200,29 @@ impl Default for Options {
 
 /// Returns a warning about a rating that is far from all others, such as a placeholder. It distorts the factors and the scale.
 pub(super) fn outlier_warning(shape: &Shape) -> Option<String> {
-    let (mean, deviation) = (shape.mean_target, standard_deviation(shape));
-    let is_far = |rating: &f32| (f64::from(*rating) - mean).abs() > OUTLIER_DEVIATIONS * deviation;
-    let outlier =
-        [shape.max_target, shape.min_target].into_iter().find(is_far).filter(|_| deviation > 0.0)?;
-    Some(format!(
-        "the rating {outlier} is over {OUTLIER_DEVIATIONS} standard deviations from the mean, which distorts the model; \
-         remove placeholders, or take logarithms of counts"
-    ))
+    let (below, above) = extents(shape);
+    let (far, near, deviation) = (below.max(above), below.min(above), standard_deviation(shape));
+    let is_far = far > OUTLIER_DEVIATIONS * deviation
+        || (far > OUTLIER_ASYMMETRY * near && far + near > MAX_STAR_RANGE);
+    let has_two_values = deviation >= (1.0 - 1e-6) * max_deviation(shape);
+    (is_far && !has_two_values).then(|| {
+        format!(
+            "the rating {} is far from most others, which distorts the model; remove placeholders, or take logarithms of counts",
+            if above > below { shape.max_target } else { shape.min_target }
+        )
+    })
+}
+
+/// Returns the distances from the mean to the smallest and to the largest rating.
+fn extents(shape: &Shape) -> (f64, f64) {
+    (shape.mean_target - f64::from(shape.min_target), f64::from(shape.max_target) - shape.mean_target)
+}
+
+/// Returns the largest standard deviation that the mean and the range allow. Only ratings with two values reach it (Bhatia
+/// and Davis 2000).
+fn max_deviation(shape: &Shape) -> f64 {
+    let (below, above) = extents(shape);
+    (above * below).max(0.0).sqrt()
 }
 
 fn standard_deviation(shape: &Shape) -> f64 {

@@ -536,11 +536,13 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
         (0.0, 50.0, 100.0, 20.0, [20.0, 20.0]),
         (0.0, 2.0, 3200.0, 8.0, [100.0, 100.0]),
         (3.0, 3.0, 3.0, 0.0, [1.0, 1.0]),
+        (1.0, 4.5, 99.0, 9.5, [9.5, 9.5]),
+        (0.0, 0.002, 1.0, f64::sqrt(0.002 * 0.998), [0.04467662, 0.04467662]),
     ] {
         (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
         assert_eq!([Options::default().unit(&shape), stored.unit(&shape)], expected, "{low} to {high}");
-        assert_eq!(outlier_warning(&shape).is_some(), high == 3200.0, "{low} to {high}");
+        assert_eq!(outlier_warning(&shape).is_some(), [3200.0, 99.0].contains(&high), "{low} to {high}");
     }
     // Play counts: all are 1, except for one of 10,000.
     let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
