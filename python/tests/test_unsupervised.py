@@ -64,7 +64,12 @@ def test_sparse_coding_warns_if_lambda_leaves_no_codes():
         assert abs(dunlin.train("sparse-coding", X, epochs=1).predict(X)).max() < 1e-3
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert dunlin.train("sparse-coding", X, set={"lambda": 0.1}, epochs=1).predict(X).any(axis=1).all()
+        mostly_empty = np.vstack([X, np.zeros((10 * len(X), X.shape[1]))])
+        model = dunlin.train("sparse-coding", mostly_empty, set={"lambda": 0.3}, epochs=1)
+        assert model.predict(X).any(axis=1).all()
+    X[0, 0] = 999
+    with pytest.warns(RuntimeWarning, match="try lambda=1e-1"):
+        dunlin.train("sparse-coding", X, epochs=1)
 
 
 def test_kmeans_warns_if_one_cluster_has_almost_all_rows():

@@ -67,7 +67,7 @@ const RESEED_ROW: usize = 4;
 const STATE: usize = 5;
 
 /// A run warns if λ exceeds this fraction of a typical row's norm.
-const MAX_LAMBDA_FRACTION: f64 = 0.9;
+const MAX_LAMBDA_FRACTION: f64 = 0.75;
 
 const CLOCK_COUNT: usize = 0;
 const UNUSED_COUNT: usize = 1;
@@ -117,11 +117,11 @@ pub struct SparseCoding {
     config: Config,
     rows: usize,
     features: usize,
-    /// The root mean square of the rows' norms.
-    row_norm: f64,
     has_parent: bool,
     /// The rows from which the first atoms start.
     outliers: OnceLock<Vec<LargeRow>>,
+    /// The geometric mean of the norms of the nonzero rows.
+    typical_norm: OnceLock<f64>,
 }
 
 impl SparseCoding {
@@ -291,9 +291,9 @@ impl Algorithm for SparseCoding {
             config: config.clone(),
             rows,
             features,
-            row_norm: shape.mean_square.sqrt(),
             has_parent: false,
             outliers: OnceLock::new(),
+            typical_norm: OnceLock::new(),
         };
         let plan = model.plan();
         Ok((model, plan))
@@ -316,8 +316,9 @@ impl Algorithm for SparseCoding {
     /// Finds the outliers, and returns the number of clocks per epoch, which is the number of mini-batches.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         let batches = if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) };
-        // Another call finds the same rows, so the first result can stay.
-        let _ = self.outliers.set(init::find_outliers(data, self.config.atoms, batches)?);
+        let (typical_norm, outliers) = init::survey_norms(data, self.config.atoms, batches)?;
+        // Another call has the same results, so the first ones can stay.
+        let _ = (self.typical_norm.set(typical_norm), self.outliers.set(outliers));
         Ok(batches)
     }
 
@@ -385,10 +386,10 @@ impl Algorithm for SparseCoding {
 
     /// Atoms have a norm of at most 1, so a row whose norm is at most λ has no code.
     fn settings_warning(&self, _: &Params) -> Option<String> {
-        let (lambda, norm) = (self.config.lambda, self.row_norm);
-        (norm > 0.0 && lambda > MAX_LAMBDA_FRACTION * norm).then(|| {
+        let (lambda, norm) = (self.config.lambda, *self.typical_norm.get()?);
+        (lambda > MAX_LAMBDA_FRACTION * norm).then(|| {
             format!(
-                "lambda = {lambda} leaves almost no codes, because a typical row has the norm {norm:.1e}; try lambda={:.0e}",
+                "lambda = {lambda} leaves few or no codes, because a typical row has the norm {norm:.1e}; try lambda={:.0e}",
                 norm / 10.0
             )
         })

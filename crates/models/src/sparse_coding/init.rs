@@ -96,9 +96,9 @@ impl Norms {
     }
 }
 
-/// Returns the outliers that get one of the `atoms`, at most half of them. Each has a larger squared norm than an atom's
-/// share of typical rows. An epoch has this many `batches`.
-pub(super) fn find_outliers(data: &mut Survey, atoms: usize, batches: usize) -> Result<Vec<LargeRow>> {
+/// Returns the norm of a typical nonzero row, and the outliers that get one of the `atoms`, at most half of them. Each has a
+/// larger squared norm than an atom's share of typical rows. An epoch has this many `batches`.
+pub(super) fn survey_norms(data: &mut Survey, atoms: usize, batches: usize) -> Result<(f64, Vec<LargeRow>)> {
     let limit = atoms / 2;
     let Norms { count, log_sum, mut largest } = data.reduce(
         Norms::default(),
@@ -113,7 +113,7 @@ pub(super) fn find_outliers(data: &mut Survey, atoms: usize, batches: usize) -> 
             row.is_fixed = 2.0 * f64::from(row.largest_value).powi(2) > row.squared_norm;
         }
     }
-    Ok(largest)
+    Ok((typical.sqrt(), largest))
 }
 
 /// Returns the number of rows whose squared norm exceeds `threshold`.
