@@ -105,22 +105,22 @@ fn instruction_sets_and_layouts_are_bitwise_identical() {
 
 #[test]
 fn initialization_keeps_the_best_candidate() {
-    // The rows are at 0, 1, 0 and 3. If the first center is at 0, the row at 3 is the best second center.
-    let rows: Vec<Vec<f32>> = [0.0, 1.0, 0.0, 3.0].map(|x| vec![x]).to_vec();
-    let (mut first_at_zero, mut second_at_three) = (0, 0);
+    // The rows are at 1, 2, 1 and 4. If the first center is at 1, the row at 4 is the best second center.
+    let rows: Vec<Vec<f32>> = [1.0, 2.0, 1.0, 4.0].map(|x| vec![x]).to_vec();
+    let (mut first_at_one, mut second_at_four) = (0, 0);
     for seed in 0..2000 {
         let run = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 1, 1, seed).expect("valid");
         let initial_centers = centers(&run).concat();
         assert_ne!(initial_centers[0], initial_centers[1], "seed {seed}");
-        if initial_centers[0] == 0.0 {
-            first_at_zero += 1;
-            second_at_three += usize::from(initial_centers[1] == 3.0);
+        if initial_centers[0] == 1.0 {
+            first_at_one += 1;
+            second_at_four += usize::from(initial_centers[1] == 4.0);
         }
         let two_lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
         assert_eq!(initial_centers, centers(&two_lanes).concat(), "lanes do not change the draw");
     }
-    assert!((900..1100).contains(&first_at_zero), "{first_at_zero} of 2000 start at 0");
-    assert_eq!(second_at_three, first_at_zero);
+    assert!((900..1100).contains(&first_at_one), "{first_at_one} of 2000 start at 1");
+    assert_eq!(second_at_four, first_at_one);
 }
 
 #[test]
