@@ -48,6 +48,8 @@ class LocalSgd:
         self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
+        #: The optimizer steps after which another rank's pass last prevented an average that this rank had requested.
+        self._refused_at: int | None = None
         #: The checksums of the frozen parameters at the latest requested average. Later changes are the script's own.
         self._frozen_checksums: dict[str, int] = {}
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -215,6 +217,12 @@ class LocalSgd:
                 "optimizer step; train the model's own parameters, not master weights, with a subclass of "
                 "torch.optim.Optimizer, or use --strategy allreduce"
             )
+        if self._refused_at == self._steps and self._model_steps % self._interval:
+            self._job.group.warn_once(
+                "refused",
+                f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because another "
+                "rank awaited a backward pass. Compute outputs that need none under torch.no_grad()",
+            )
         self._make_identical()
         self._warn_about_differences()
 
@@ -339,6 +347,8 @@ class LocalSgd:
         if requests.get(self._job.group.rank) != min(requests.values()):
             return False
         self._next_request = max(*steps, self._steps + 1)
+        if len(steps) == 1:
+            self._refused_at = self._steps
         return True
 
     def _average(self) -> None:

@@ -1258,6 +1258,22 @@ def test_a_merge_in_a_forward_pass_averages_nothing():
     assert launch(in_group, Settings("local:4"), merge_in_each_forward_pass) == ["checked"] * 2
 
 
+def save_while_another_rank_holds_a_graph():
+    model = DistributedDataParallel(mlp())
+    train(model, sgd(model), map(batch, range(6)))
+    output = model(batch(6)[0])
+    if launcher_rank() == 0:
+        model.state_dict()
+    dist.barrier()
+    with pytest.warns(RuntimeWarning, match="saved or evaluated its own") if launcher_rank() == 0 else nullcontext():
+        dist.destroy_process_group()
+    return output.requires_grad
+
+
+def test_a_final_save_without_an_average_gives_a_warning():
+    assert launch(in_successive_groups, Settings("local:4"), save_while_another_rank_holds_a_graph) == [[True]] * 2
+
+
 def reduce_complex_gradients():
     model = DistributedDataParallel(nn.Linear(2, 2, dtype=torch.complex64))
     with pytest.raises(NotImplementedError, match=r"at most 32 bits, not torch\.strided torch\.complex64"):
