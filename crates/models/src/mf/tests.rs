@@ -537,7 +537,7 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
         (0.0, 2.0, 3200.0, 8.0, [100.0, 100.0]),
         (3.0, 3.0, 3.0, 0.0, [1.0, 1.0]),
         (1.0, 4.5, 99.0, 9.5, [9.5, 9.5]),
-        (0.0, 0.002, 1.0, f64::sqrt(0.002 * 0.998), [0.04467662, 0.04467662]),
+        (0.0, 0.002, 1.0, f64::sqrt(0.002 * 0.998), [f64::sqrt(0.002 * 0.998) as f32; 2]),
     ] {
         (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
