@@ -187,3 +187,16 @@ def test_one_category_beside_small_numbers_is_not_taken_for_text(model, numeric_
     shops = pd.Categorical(random.integers(1000, size=len(X)).astype(str))
     table = pd.DataFrame(unit * X).add_prefix("rate").assign(shop=shops, label=X[:, 0] > X[:, 1])
     assert dunlin.train(model, table[:3500], table[:3500:7].assign(shop=shops[0])).metrics["test_accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("lanes", [1, 3])
+@pytest.mark.parametrize("model", ["softmax", "svm", "ds-softmax"])
+def test_short_texts_with_few_words_are_not_standardized(model, lanes):
+    X = normalize(sp.random(600, 100, density=0.06, format="csr", random_state=0))
+    y = (X @ np.random.default_rng(0).normal(size=(100, 4))).argmax(axis=1)
+    automatic, unscaled, scaled = (
+        dunlin.train(model, (X, y), set={"standardise": choice}, lanes=lanes).metrics["train_objective"]
+        for choice in ("auto", False, True)
+    )
+    assert automatic == pytest.approx(unscaled, rel=0.02)
+    assert scaled < 0.7 * automatic

@@ -219,6 +219,8 @@ pub(crate) struct Objective {
     pub(crate) standardize: Standardize,
     /// Whether the rows resemble TF-IDF vectors.
     pub(crate) is_text: bool,
+    /// The mean number of nonzeros per row, if the rows have a norm of about 1.
+    pub(crate) unit_row_length: Option<f64>,
 }
 
 impl Objective {

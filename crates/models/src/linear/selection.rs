@@ -75,7 +75,11 @@ fn has_small_vocabulary(shape: &Shape) -> bool {
     let nonzeros_per_row = shape.entries / shape.rows.max(1);
     shape.columns <= MAX_SPARSE_NUMERIC_FEATURES
         && (MIN_WORDS_PER_ROW..shape.columns / 2).contains(&nonzeros_per_row)
-        && (0.9..=1.001).contains(&shape.mean_square) // Some rows may be empty.
+        && has_unit_rows(shape)
+}
+
+fn has_unit_rows(shape: &Shape) -> bool {
+    (0.9..=1.001).contains(&shape.mean_square) // Some rows may be empty.
 }
 
 /// Returns whether `auto` may standardize the data on a single lane. Only the statistics of the features can confirm it.
@@ -118,7 +122,9 @@ impl<C> ExtendedConfig<C> {
             choice => choice,
         };
         let is_text = is_normalized_text(shape, self.rules_version);
-        Objective { model, loss, c, is_l1: false, bias, standardize, is_text }
+        let unit_row_length = (self.rules_version >= 8 && has_unit_rows(shape))
+            .then(|| shape.entries as f64 / shape.rows as f64);
+        Objective { model, loss, c, is_l1: false, bias, standardize, is_text, unit_row_length }
     }
 
     fn effective_standardize(&self, bias: Bias) -> Standardize {

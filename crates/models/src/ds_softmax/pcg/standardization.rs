@@ -69,7 +69,7 @@ impl Standardization {
             FeatureStatistics::new([sum, squares], [nonzeros, non_binary], rows)
         };
         sums.iter().for_each(|sums| statistics(*sums).add_to(&mut totals));
-        let is_scaled = objective.standardize.resolve(totals);
+        let is_scaled = objective.should_standardize(totals);
         let (mut result, mut mean_square) = (Standardization::default(), 0.0);
         for (feature, sums @ [sum, .., non_binary]) in sums.into_iter().enumerate() {
             let (mean, statistics) = (sum / rows, statistics(sums));

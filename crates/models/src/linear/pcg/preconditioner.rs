@@ -260,7 +260,7 @@ impl Epoch<'_, '_> {
         };
         let totals: Vec<_> = (0..self.lanes.len()).map(lane_totals).collect();
         let totals = self.group.sum(&totals)?;
-        let should_standardize = objective.standardize.resolve([totals[0], totals[1], totals[2]]);
+        let should_standardize = objective.should_standardize([totals[0], totals[1], totals[2]]);
 
         let (mut moments, mut lane_candidates) = (Vec::new(), Vec::new());
         for (lane, states) in self.lanes.iter_mut().enumerate() {

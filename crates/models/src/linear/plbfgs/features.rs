@@ -1,7 +1,7 @@
 //! Collects feature statistics in a pass before training. They determine each feature's scale in the penalty,
 //! and which features are in the preconditioner's dense block.
 
-use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
+use super::{FEATURES, MOMENTS, Objective, Plbfgs, Standardize, State};
 use crate::kernel::Rows;
 use dunlin::data::{Contents, DenseRows};
 use dunlin::{Block, Params};
@@ -53,14 +53,16 @@ impl FeatureStatistics {
     }
 }
 
-impl Standardize {
+impl Objective {
     /// Returns whether to standardize, given the totals of [`FeatureStatistics::add_to`] over all features.
     /// `auto` standardizes features that look like unscaled tabular data.
-    pub(crate) fn resolve(self, [numeric_count, density_sum, unscaled_count]: [f64; 3]) -> bool {
-        match self {
+    pub(crate) fn should_standardize(&self, [numeric_count, density_sum, unscaled_count]: [f64; 3]) -> bool {
+        // If a table's rows have a norm of 1, an indicator causes that. Short TF-IDF vectors have only numeric values.
+        let is_short_text = self.unit_row_length.is_some_and(|length| density_sum > length - 0.5);
+        let has_few_features = numeric_count <= MAX_SPARSE_NUMERIC_FEATURES as f64 && !is_short_text;
+        match self.standardize {
             Standardize::Auto => {
-                (2.0 * density_sum >= numeric_count || numeric_count <= MAX_SPARSE_NUMERIC_FEATURES as f64)
-                    && unscaled_count > 0.0
+                (2.0 * density_sum >= numeric_count || has_few_features) && unscaled_count > 0.0
             }
             choice => choice == Standardize::Always,
         }
@@ -95,7 +97,7 @@ impl Plbfgs {
         moments.flat_mut().fill(0.0);
         let mut totals = [0.0; 3];
         features.iter().for_each(|feature| feature.add_to(&mut totals));
-        let should_standardize = self.objective.standardize.resolve(totals);
+        let should_standardize = self.objective.should_standardize(totals);
         let mut ranking = Vec::with_capacity(features.len());
         for (input, feature) in features.iter().enumerate() {
             let squared_scale = feature.squared_scale(should_standardize);
