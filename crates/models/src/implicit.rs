@@ -9,6 +9,8 @@
 //! Σ_{u,i} (1 + α c_ui) ([c_ui > 0] − p_u · q_i)² + λ (Σ |p_u|² + Σ |q_i|²)
 //! ```
 //!
+//! The automatic penalty can be larger for popular items; see `implicit/penalty.rs`.
+//!
 //! With `weighted_penalty`, each squared norm is multiplied by the number of pairs of its user or item, as in Spark MLlib.
 //! Training then also starts as it does there, from random users, so the first epoch updates only the items. On very
 //! sparse data, random items need about three times as many epochs under this penalty.
