@@ -2,7 +2,6 @@
 //! merges the results.
 
 use super::restore_best_tables;
-use crate::algorithm::Baseline;
 use crate::algorithm::metadata::validation_name;
 use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
 use crate::loading::with_workers;
@@ -96,22 +95,21 @@ fn compare_with_baseline(
     metrics: &MetricValues,
 ) -> Result<()> {
     let ranks_items = state.algorithm.model().details.measures_beside;
-    let counts = if ranks_items { count_users_per_item(state, false)? } else { Vec::new() };
-    let fit = |state: &TrainingState, counts: &[u32]| {
-        state.algorithm.baseline(best_params.unwrap_or(&state.params), counts)
+    let fit = |state: &mut TrainingState, with_validation: bool| -> Result<_> {
+        let counts = if ranks_items { count_users_per_item(state, with_validation)? } else { Vec::new() };
+        Ok(state.algorithm.baseline(best_params.unwrap_or(&state.params), &counts))
     };
-    let evaluate = |state: &mut TrainingState, baseline: &Baseline| {
-        measure_held_out(state, &|block, beside, sums| baseline.measure(block, beside, sums))
-    };
-    let Some(baseline) = fit(state, &counts) else { return Ok(()) };
-    let [mut test, validation] = evaluate(state, &baseline)?;
+    let Some(baseline) = fit(state, false)? else { return Ok(()) };
     // On test data, `dunlin eval` counts all pairs of the training files.
-    if ranks_items && test.is_some() && validation.is_some() {
-        let counts = count_users_per_item(state, true)?;
-        if let Some(baseline) = fit(state, &counts) {
-            [test, _] = evaluate(state, &baseline)?;
-        }
-    }
+    let has_both = state.source.pool.has_test() && state.source.pool.has_validation();
+    let test_baseline = if ranks_items && has_both { fit(state, true)? } else { None };
+    let [test, validation] = measure_held_out(state, &|block, beside, sums| {
+        test_baseline
+            .as_ref()
+            .filter(|_| !is_validation(block))
+            .unwrap_or(&baseline)
+            .measure(block, beside, sums)
+    })?;
     if state.comm.rank() == 0 {
         let compare = |sums: Option<Sums>, reported_name: fn(&str) -> String| {
             let value = |name: &str| metrics.get(&reported_name(name)).copied();
