@@ -183,7 +183,7 @@ class LocalSgd:
             if is_due:
                 self._job.training.count_contributions(self._job.group.members)
         if self._job.settings.compression == "top":
-            check_momentum(self._job.group, optimizer, set(self._strategy.parameters().values()))
+            check_momentum(self._job.group, optimizer, self._replica)
 
     def before_evaluation(self, module: nn.Module) -> None:
         """Request an average if the script is about to evaluate a model."""

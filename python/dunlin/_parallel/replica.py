@@ -58,6 +58,9 @@ class Replica:
         self._next_model_id = 0
         self._paused: list[int] = []
 
+    def __contains__(self, parameter: object) -> bool:
+        return id(parameter) in self._by_id
+
     def add(self, model: nn.Module, optimizer: Optimizer | None) -> int:
         """Track `model` and the parameters of `optimizer`, and return the model's ID."""
         model_id, self._next_model_id = self._next_model_id, self._next_model_id + 1
