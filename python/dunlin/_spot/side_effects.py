@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import product
 from numbers import Number
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -24,6 +24,7 @@ from .optimizers import changed_names, multiplier_functions, plain_values
 from .reachable_state import ReachableState, changed_paths, sampled_values
 from .step_hooks import Guard, StepHooks, is_from_script
 from .unavailable import Unavailable
+from .watchers import join
 
 #: The size up to which the containers that a schedule can reach are watched.
 _MAX_SCHEDULE_ITEMS = 1 << 10
@@ -42,11 +43,6 @@ def numeric_attributes(model: Model) -> dict[str, Any]:
     }
 
 
-#: The entries in the state of PyTorch's optimizers. A callback may keep its own beside them, and those cannot be told
-#: from a custom optimizer's once a checkpoint has restored both.
-_STATE_KEYS = {"step", "momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "sum"}
-
-
 class SideEffectGuard:
     """A check that code which runs only on the leader does not change what training computes.
 
@@ -62,7 +58,7 @@ class SideEffectGuard:
         #: The paths whose changes have had no effect so far.
         self._harmless: set[str] = set()
         self._step_hooks: StepHooks | None = None
-        #: The entries that the script has added to the optimizer's groups and state. It may change them.
+        #: The paths in `_settings` and `_state` that the script has added. It may change them.
         self._own_entries: set[str] = set()
 
     @contextmanager
@@ -111,9 +107,12 @@ class SideEffectGuard:
 
     @contextmanager
     def _keeping_optimizer(self, culprit: str, optimizer: Optimizer, is_hook: bool) -> Iterator[None]:
-        """Raises `ValueError` if the parameters, the settings or the state of an optimizer change."""
-        describe_state = partial(_state, optimizer, with_values=not is_hook)
-        members, settings, state = _members(optimizer), _settings(optimizer), describe_state()
+        """Raises `ValueError` if the parameters, the settings or the state of an optimizer change.
+
+        The script may keep its own entries in a parameter's state, so a change there fails only when a step reads it.
+        """
+        members, settings, state = _members(optimizer), _settings(optimizer), _state(optimizer)
+        entries = _state_entries(optimizer)
         attributes = plain_values(vars(optimizer)) if is_from_script(type(optimizer)) and not is_hook else {}
         yield
         if _members(optimizer) != members:
@@ -121,13 +120,19 @@ class SideEffectGuard:
                 f"{culprit} changed the parameter groups of the optimizer, which would have no effect; include all "
                 "groups from the start, with a scheduler that keeps a rate at 0, or train each phase in a separate run"
             )
+        per_layer = "but each layer has its own optimizer; train each phase in a separate run"
         for old, new, consequence in [
             (settings, _settings(optimizer), "which would have no effect; pass schedule= instead"),
-            (state, describe_state(), "but each layer has its own optimizer; train each phase in a separate run"),
+            (state, _state(optimizer), per_layer),
         ]:
             for name in (name for name in changed_paths(old, new) if name in old and name not in self._own_entries):
                 raise ValueError(f"{culprit} changed {name} of the optimizer, {consequence}")
             self._own_entries |= new.keys() - old.keys()
+        current, hooks = _state_entries(optimizer), cast(StepHooks, self._step_hooks)
+        for path, parameter in _state_paths(optimizer):
+            for name in changed_paths(entries.get(path, {}), current.get(path, {})):
+                error = f"{culprit} changed {path}[{name!r}] of the optimizer, {per_layer}"
+                hooks.forbid_reading(parameter, name, error)
         if attribute := _first_change(attributes, plain_values(vars(optimizer))):  # it may be only for logging
             warnings.warn(f"{culprit} changed optimizer.{attribute}, which has no effect on training", stacklevel=1)
 
@@ -234,16 +239,27 @@ def _settings(optimizer: Optimizer) -> dict[str, Any]:
     }
 
 
-def _state(optimizer: Optimizer, with_values: bool) -> dict[str, Any]:
-    summaries: dict[str, Any] = {}
+def _state_paths(optimizer: Optimizer) -> Iterator[tuple[str, Tensor]]:
     for index, group in enumerate(optimizer.param_groups):
         for position, parameter in enumerate(group["params"]):
-            if (entries := optimizer.state.get(parameter)) is not None:
-                path = f"state[param_groups[{index}]['params'][{position}]]"
-                summaries[path] = None
-                if with_values:
-                    summaries |= {f"{path}[{name!r}]": _summary(entries[name]) for name in entries.keys() & _STATE_KEYS}
-    return summaries
+            yield f"state[param_groups[{index}]['params'][{position}]]", parameter
+
+
+def _state(optimizer: Optimizer) -> dict[str, Any]:
+    """Describes each item of the state, except for the values that `_state_entries` covers."""
+    paths = {parameter: path for path, parameter in _state_paths(optimizer)}
+    return {
+        paths.get(key) or join("state", key): None if key in paths and isinstance(value, dict) else _summary(value)
+        for key, value in optimizer.state.items()
+    }
+
+
+def _state_entries(optimizer: Optimizer) -> dict[str, dict[str, Any]]:
+    return {
+        path: {name: _summary(value) for name, value in entries.items()}
+        for path, parameter in _state_paths(optimizer)
+        if isinstance(entries := optimizer.state.get(parameter), dict)
+    }
 
 
 def _summary(value: object) -> list[object]:

@@ -165,15 +165,28 @@ def test_a_buffer_that_looks_edited_is_restored_with_a_warning(make, tmp_path):
     torch.testing.assert_close(losses, classifier(Scale(make(2))).train_plain())
 
 
-def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume(tmp_path):
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.SGD])
+def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume(kind, tmp_path):
+    def make(averages):
+        program = classifier(micro_batches=1)
+        optimizer, weight = kind(program.model.parameters(), lr=0.1), program.model[0].weight
+
+        def average(*_):
+            state = optimizer.state[weight]
+            state["calls"] = state.get("calls", 0) + 1
+            state.setdefault("average", torch.zeros_like(weight)).lerp_(weight.detach(), 0.5)
+            averages.append((type(state) is dict, state["calls"], state["average"].clone()))
+
+        return program, optimizer, average
+
+    found, expected = [], []
     for steps in (2, 4):
-        program = classifier()
-        optimizer, weight = torch.optim.Adam(program.model.parameters()), program.model[0].weight
-
-        def count(_, optimizer=optimizer, weight=weight):
-            optimizer.state[weight]["calls"] = optimizer.state[weight].get("calls", 0) + 1
-
-        assert len(program.train(optimizer=optimizer, callbacks=[count], out=tmp_path, steps=steps)) == 2
+        program, optimizer, average = make(found)
+        program.train(optimizer=optimizer, callbacks=[average], out=tmp_path, steps=steps)
+    program, optimizer, average = make(expected)
+    optimizer.register_step_post_hook(average)
+    replace(program, optimizer=lambda _: optimizer).train_plain()
+    torch.testing.assert_close(found, expected)
 
 
 def test_another_base_model_is_reported_whenever_the_run_resumes(tmp_path):

@@ -59,10 +59,49 @@ def test_a_callback_that_changes_the_optimizer_is_an_error(message, change):
         program.train(optimizer=optimizer, callbacks=[lambda _: change(optimizer)])
 
 
-def test_a_step_hook_that_clears_the_state_is_an_error():
+class Anchored(torch.optim.Optimizer):
+    """SGD with state that it never writes, may lack, or keeps for all parameters."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.1})
+        for weight in self.param_groups[0]["params"]:
+            self.state[weight]["anchor"] = weight.detach().clone()
+
+    @torch.no_grad()
+    def step(self):
+        """Updates the parameters, and pulls them toward their initial values in every second step."""
+        count = self.state["count"] = self.state.get("count", 0) + 1
+        for weight in self.param_groups[0]["params"]:
+            weight.sub_(0.1 * self.state[weight].get("scale", 1) * weight.grad)
+            if count % 2 == 0:
+                weight.lerp_(self.state[weight]["anchor"], 0.5)
+
+
+STATE_CHANGES = {
+    "acc_delta": (torch.optim.Adadelta, lambda state, weight: state[weight]["acc_delta"].zero_()),
+    "mu": (torch.optim.ASGD, lambda state, weight: state[weight].pop("mu")),
+    "step_size": (torch.optim.Rprop, lambda state, weight: state[weight].update(step_size=torch.ones(8, 6))),
+    "anchor": (Anchored, lambda state, weight: state[weight]["anchor"].zero_()),
+    "scale": (Anchored, lambda state, weight: state[weight].update(scale=0.5)),
+    "count": (Anchored, lambda state, _: state.update(count=0)),
+}
+
+
+@pytest.mark.parametrize("name", STATE_CHANGES)
+def test_changing_any_state_that_the_optimizer_uses_is_an_error_after_a_resume(name, tmp_path):
+    kind, change = STATE_CHANGES[name]
     program = classifier(micro_batches=1)
-    optimizer = torch.optim.Adam(program.model.parameters())
-    optimizer.register_step_post_hook(lambda *_: optimizer.state.clear())
+    optimizer, weight = kind(program.model.parameters()), program.model[0].weight
+    program.train(optimizer=optimizer, out=tmp_path, steps=1)
+    with pytest.raises(ValueError, match=rf"a callback changed state.*\b{name}\b.* of the optimizer"):
+        program.train(optimizer=optimizer, out=tmp_path, callbacks=[lambda _: change(optimizer.state, weight)])
+
+
+@pytest.mark.parametrize("change", [lambda state, _: state.clear(), STATE_CHANGES["acc_delta"][1]])
+def test_a_step_hook_that_changes_the_state_is_an_error(change):
+    program = classifier(micro_batches=1)
+    optimizer = torch.optim.Adadelta(program.model.parameters())
+    optimizer.register_step_post_hook(lambda *_: change(optimizer.state, program.model[0].weight))
     with pytest.raises(ValueError, match="an optimizer step hook changed state"):
         program.train(optimizer=optimizer)
 
