@@ -16,6 +16,7 @@ from zlib import crc32
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from .._tensor_summary import norm_and_projection, synthetic_values
 from .codec import Bytes, flat_bytes, unpack
@@ -188,8 +189,8 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
             if not settings["exact"]:
                 _drop_irreproducible_probes(model, samples, result)
     # The modules are described after a pass, which may register buffers.
-    result.facts = {name: str(value) for name, value in _describe_model(model, settings).items()} | result.facts
-    result.groups = _describe_groups(model)
+    facts, result.groups = _describe_model(model, settings)
+    result.facts = {name: str(value) for name, value in facts.items()} | result.facts
     for (name, constants), first in zip(result.constants.items(), first_pass, strict=False):
         result.constants[name] = sorted(set(constants) & set(first.calls))
     return result
@@ -252,14 +253,19 @@ def _drop_irreproducible_probes(model: Model, samples: int, result: Fingerprint)
     return repeated
 
 
-def _describe_model(model: Model, settings: dict[str, Any]) -> dict[str, Any]:
+def _describe_model(model: Model, settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Returns the `facts` and the `groups` of a fingerprint."""
     facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
+    groups: dict[str, str] = {}
     for index, layer in enumerate(model.layers):
         facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
         if model.parameters[index]:
-            facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
+            with model.ties.originals(model.parameters[index]) as parameters:
+                optimizer = model.optimizer_factory(parameters)
+            facts[f"the optimizer of layer {index}"] = _describe_optimizer(optimizer)
+            groups |= _describe_groups(model, index, optimizer)
     facts["the list of shared parameters"] = model.ties.groups
-    return facts
+    return facts, groups
 
 
 def _describe_module(module: nn.Module) -> str:
@@ -273,9 +279,8 @@ def _describe_module(module: nn.Module) -> str:
     return f"{type(module).__name__}({', '.join(parts)})"
 
 
-def _describe_optimizer(model: Model, index: int) -> str:
-    with model.ties.originals(model.parameters[index]) as parameters:
-        optimizer, parts = model.optimizer_factory(parameters), []
+def _describe_optimizer(optimizer: Optimizer) -> str:
+    parts = []
     for group in optimizer.param_groups:
         for name, value in group.items():
             value = map_tensors(lambda tensor: tensor.item() if tensor.numel() == 1 else tensor, value)
@@ -285,16 +290,14 @@ def _describe_optimizer(model: Model, index: int) -> str:
     return f"{type(optimizer).__name__}({', '.join(parts)})"
 
 
-def _describe_groups(model: Model) -> dict[str, str]:
-    groups = {}
-    for index in filter(model.optimized, range(len(model))):
-        names = model.parameter_names(index)
+def _describe_groups(model: Model, index: int, optimizer: Optimizer) -> dict[str, str]:
+    """Returns the group of each parameter that a layer owns, given an optimizer of all its trainable parameters."""
+    names, owned = model.parameter_names(index), list(map(model.ties.original, model.optimized(index)))
+    if owned and len(owned) < len(model.parameters[index]):  # a factory may omit the groups of borrowed parameters
         with model.ties.originals(model.optimized(index)) as parameters:
-            found = dict.fromkeys(parameters, "no group")
-            for position, group in enumerate(model.optimizer_factory(list(parameters)).param_groups):
-                found.update({each: f"group {position}" for each in group["params"] if each in found})
-        groups.update({f"{names[each].replace('/', '.')} of layer {index}": group for each, group in found.items()})
-    return groups
+            optimizer = model.optimizer_factory(parameters)
+    found = {each: f"group {at}" for at, group in enumerate(optimizer.param_groups) for each in group["params"]}
+    return {f"{names[each].replace('/', '.')} of layer {index}": found.get(each, "no group") for each in owned}
 
 
 def _probe(model: Model, samples: int, result: Fingerprint) -> None:
