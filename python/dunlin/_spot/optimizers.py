@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from torch import Tensor
@@ -107,14 +108,19 @@ def _multiply(multiplier: Callable[[int], float], part: Optimizer, step: int) ->
         group["lr"] = group["initial_lr"] * multiplier(step)
 
 
-def multiplier_functions(schedule: Schedule | None) -> list[Callable[[int], float]]:
-    """Returns the script's functions from a step to a learning rate multiplier, given a result of `as_schedule`."""
+def schedule_parts(schedule: Schedule | None) -> dict[str, Any]:
+    """Returns the script's function, or its scheduler and the nested ones, by name, for a result of `as_schedule`."""
+    parts = [("schedule", schedule.args[0])] if isinstance(schedule, partial) else []
 
-    def find(given: Any) -> list[Callable[[int], float]]:
-        nested = [function for part in getattr(given, "_schedulers", ()) for function in find(part)]
-        return [given] if callable(given) else [*getattr(given, "lr_lambdas", ()), *nested]
+    def is_scheduler(value: object) -> bool:
+        return isinstance(getattr(value, "optimizer", None), Optimizer) and callable(getattr(value, "step", None))
 
-    return find(schedule.args[0]) if isinstance(schedule, partial) else []
+    for path, part in parts:
+        for name, value in getattr(part, "__dict__", {}).items() if is_scheduler(part) else ():
+            items = takewhile(is_scheduler, value) if isinstance(value, list | tuple) else ()
+            nested = [(f"{path}.{name}", value), *((f"{path}.{name}[{at}]", item) for at, item in enumerate(items))]
+            parts += [(key, it) for key, it in nested if is_scheduler(it) and all(it is not old for _, old in parts)]
+    return dict(parts)
 
 
 class _SchedulerRecord:

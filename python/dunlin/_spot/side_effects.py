@@ -2,13 +2,17 @@
 
 import warnings
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from copy import copy
 from functools import partial
+from inspect import getattr_static
 from itertools import product
 from numbers import Number
+from types import FunctionType, SimpleNamespace
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
@@ -16,11 +20,10 @@ from torch.optim import Optimizer
 from .buffers import buffers_of
 from .codec import is_dense
 from .dataset_digest import scan
-from .external_state import ExternalState
+from .external_state import ExternalState, _mentioned_names, preserved
 from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
-from .nested import leaves
-from .optimizers import changed_names, multiplier_functions, plain_values
+from .optimizers import changed_names, plain_values, schedule_parts
 from .reachable_state import ReachableState, changed_paths, sampled_values
 from .step_hooks import Guard, StepHooks, is_from_script
 from .unavailable import Unavailable
@@ -65,11 +68,9 @@ class SideEffectGuard:
     def for_callbacks(self, steps: int, has_weights: bool) -> Iterator[None]:
         """Provides the context in which callbacks run after some steps. It discards their gradients."""
         hooks, is_given = self._step_hooks, isinstance(self._optimizer, Optimizer)
-        multipliers = multiplier_functions(hooks.schedule) if hooks and self._model.is_distributed else []
         with (
             hooks.whole_optimizer(steps - 1) if hooks and is_given else nullcontext() as optimizer,
-            self._read_only("a callback", optimizer, is_hook=False),
-            _keeping_schedule(multipliers, steps) if multipliers else nullcontext(),
+            self._read_only("a callback", optimizer, steps, is_hook=False),
         ):
             absent = {} if has_weights else {tensor: name for name, tensor in _named_state(self._model)}
 
@@ -88,13 +89,17 @@ class SideEffectGuard:
         return partial(self._read_only, "an optimizer step hook", is_hook=True)
 
     @contextmanager
-    def _read_only(self, culprit: str, optimizer: Optimizer | None, is_hook: bool) -> Iterator[None]:
+    def _read_only(self, culprit: str, optimizer: Optimizer | None, steps: int, is_hook: bool) -> Iterator[None]:
         """Provides the user's model. Raises `ValueError` if the training state changes within the context."""
         model = self._model
         watching = self._watching(culprit) if model.is_distributed else nullcontext()
+        schedule = schedule_parts(self._step_hooks.schedule) if self._step_hooks and model.is_distributed else {}
         with watching, model.ties.copying_settings(), model.as_given(keeps_gradients=is_hook):
             tensors, attributes = _tensor_summaries(model), numeric_attributes(model)
-            with self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext():
+            with (
+                self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext(),
+                _keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
+            ):
                 yield
             if name := _first_change(tensors, _tensor_summaries(model)):
                 raise ValueError(
@@ -178,17 +183,22 @@ class SideEffectGuard:
 
 
 @contextmanager
-def _keeping_schedule(multipliers: list[Callable[[int], float]], step: int) -> Iterator[None]:
-    """Raises `ValueError` if a change of a variable affects the `multipliers` of `step` or a later one."""
+def _keeping_schedule(culprit: str, parts: dict[str, Any], step: int) -> Iterator[None]:
+    """Raises `ValueError` if a change affects the schedule from `step` on, given its `schedule_parts`."""
+    # The search would not enter PyTorch's schedulers by itself.
+    attributes = [(name, vars(part)) for name, part in parts.items() if hasattr(part, "__dict__")]
+    find_state = partial(ExternalState, [*attributes, *parts.items()], boundaries=(Optimizer,))
 
-    def evaluate() -> dict[str, Any]:
-        results = {}
-        for (index, multiplier), offset in product(enumerate(multipliers), _SCHEDULE_OFFSETS):
-            with suppress(Exception):  # the schedule may have ended
-                results[f"{index} {offset}"] = float(multiplier(step + offset))
+    def describe() -> dict[str, Any]:
+        results = {name: _scheduler_settings(part) for name, part in parts.items() if not callable(part)}
+        with preserved(find_state()), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # PyTorch warns about `get_lr` outside of a step
+            for (name, part), offset in product(parts.items(), _SCHEDULE_OFFSETS):
+                with suppress(Exception):  # the schedule may have ended, or have no `get_lr`
+                    results[f"{name} {offset}"] = _summary(part(step + offset) if callable(part) else _lr(part, offset))
         return results
 
-    watchers = list(ExternalState([("schedule", each) for each in multipliers]).watch(_MAX_SCHEDULE_ITEMS))
+    watchers = list(find_state().watch(_MAX_SCHEDULE_ITEMS))
     yield
     if not (writes := [write for watcher in watchers for write in watcher.poll()]):
         return
@@ -196,13 +206,39 @@ def _keeping_schedule(multipliers: list[Callable[[int], float]], step: int) -> I
         for write in writes:
             redo.callback(write.assign, write.read())
             write.assign(write.old)
-        before = evaluate()
-    if changed_paths(before, evaluate()):
+        before = describe()
+    if changed_paths(before, describe()):
         raise ValueError(
-            f"a callback changed {', '.join(write.name for write in writes[:3])}, which affects the learning rate "
+            f"{culprit} changed {', '.join(write.name for write in writes[:3])}, which affects the learning rate "
             "schedule, but it runs only on the leader and workers would not see the change. Make the schedule depend "
             "only on the step, or train in one process or with dunlin.join"
         )
+
+
+def _lr(scheduler: Any, offset: int) -> object:
+    """Returns the result of `get_lr` for `offset` steps after the next one, which shows the variables that it reads."""
+    future, optimizer = copy(scheduler), scheduler.optimizer
+    future.optimizer = SimpleNamespace(**vars(optimizer) | {"param_groups": list(map(dict, optimizer.param_groups))})
+    future.last_epoch += 1 + offset
+    return future.get_lr()
+
+
+def _scheduler_settings(scheduler: Any) -> object:
+    """Describes the attributes that a step may read, since `_lr` skips most steps and so can miss a milestone.
+
+    These are the ones that `step`, or a function that it calls, mentions. Others may be for logging.
+    """
+    names, classes = {"step"}, list(map(vars, type(scheduler).__mro__))
+    pending, seen = [scope.get("step") for scope in classes], set[object]()
+    for member in pending:
+        function = member.fget if isinstance(member, property) else member
+        if isinstance(function, FunctionType) and function not in seen:
+            seen.add(function)
+            names |= (mentioned := _mentioned_names(function.__code__))
+            pending += [scope.get(name) for scope in [function.__globals__, *classes] for name in mentioned]
+            pending.append(vars(function).get("__wrapped__"))
+    names -= {"_last_lr"}  # `get_last_lr` returns this list to the script, and a step replaces it
+    return {name: _summary(getattr_static(scheduler, name, None)) for name in names}
 
 
 def _is_data(path: str) -> bool:
@@ -262,8 +298,16 @@ def _state_entries(optimizer: Optimizer) -> dict[str, dict[str, Any]]:
     }
 
 
-def _summary(value: object) -> list[object]:
-    """Describes the numbers, strings and dense tensors in a value, in a way that is the same for a copy."""
-    parts = leaves(value)
-    dense = [zlib.crc32(sampled_values(part)) for part in parts if isinstance(part, Tensor) and is_dense(part)]
-    return [*dense, *(part for part in parts if isinstance(part, Number | str | None))]
+def _summary(value: object) -> object:
+    """Describes the plain data, dense tensors and functions in a value, in a way that is the same for a copy."""
+    if isinstance(value, Tensor):
+        return zlib.crc32(sampled_values(value)) if is_dense(value) else None
+    if isinstance(value, Mapping):
+        return [(_summary(key), _summary(item)) for key, item in value.items()]
+    if isinstance(value, list | tuple):
+        return list(map(_summary, value))
+    if isinstance(value, np.ndarray):
+        return value.tobytes()
+    if isinstance(value, set):
+        return frozenset(value)
+    return value if isinstance(value, Number | str | range | FunctionType) else None

@@ -23,8 +23,8 @@ from .reachable_state import changed_paths
 from .ties import trainable
 
 Hook = Callable[..., Any]
-#: Returns the context in which the hooks get an optimizer.
-Guard = Callable[[Optimizer], AbstractContextManager[object]]
+#: Returns the context in which the hooks get an optimizer, given the number of completed steps.
+Guard = Callable[[Optimizer, int], AbstractContextManager[object]]
 
 #: PyTorch's tables of global pre-hooks and post-hooks.
 _GLOBAL_TABLES: list[dict[int, Hook]] = [
@@ -165,7 +165,7 @@ class StepHooks:
     def _run(self, hooks: list[Hook], step: int, is_before: bool) -> None:
         if not hooks or not self._parts:
             return
-        with self.whole_optimizer(step) as optimizer, self._guard(optimizer):
+        with self.whole_optimizer(step) as optimizer, self._guard(optimizer, step if is_before else step + 1):
             before = self._checksums(is_before)
             results = [hook(optimizer, (optimizer,), {}) for hook in hooks]
             changes = changed_paths(before, self._checksums(is_before))

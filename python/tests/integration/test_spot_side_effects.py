@@ -13,8 +13,9 @@ from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
+from torch.optim import lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.data import Subset
+from torch.utils.data import DataLoader, Subset
 
 
 def test_gradients_that_a_callback_computes_are_not_applied():
@@ -226,6 +227,101 @@ def test_a_callback_that_changes_the_schedule_of_workers_is_an_error(is_schedule
     with pytest.raises(ValueError, match=r"a callback changed plateau.*decay_from.*the learning rate schedule"):
         program.train(optimizer=optimizer, schedule=schedule, callbacks=[react])
     assert plateau["decay_from"] == 3
+
+
+class Plateau(lr_scheduler.LRScheduler):
+    """A scheduler with a setting outside its attributes, and attributes for logging."""
+
+    def __init__(self, optimizer):
+        self.options, self.losses, self.calls = SimpleNamespace(decay_from=100, best=9.0), [], []
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        """Returns the rates."""
+        self.calls.append(self.last_epoch)
+        return [rate * (0.1 if self.last_epoch >= self.options.decay_from else 1) for rate in self.base_lrs]
+
+    def record(self, loss):
+        """Logs a loss."""
+        self.losses.append(loss)
+        self.options.best = min(self.losses)
+
+
+def scheduled():
+    """Returns a program with nested schedulers, and those."""
+    program = classifier(micro_batches=1)
+    optimizer = program.optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1, momentum=0.9)
+    parts = [
+        Plateau(optimizer),
+        lr_scheduler.ExponentialLR(optimizer, 0.9),
+        lr_scheduler.MultiStepLR(optimizer, [777]),
+        lr_scheduler.LambdaLR(optimizer, lambda _: 1),
+    ]
+    program.schedule = lr_scheduler.SequentialLR(optimizer, parts, [2, 10, 1000])
+    return program, parts
+
+
+def train_plain_with_scheduler(program, callback):
+    losses = []
+    for inputs, labels in DataLoader(program.data, program.global_batch):
+        program.optimizer.zero_grad()
+        losses.append(program.loss(program.model(inputs), labels))
+        losses[-1].backward()
+        program.optimizer.step()
+        callback()
+        program.schedule.step()
+    return [loss.item() for loss in losses]
+
+
+SCHEDULER_CHANGES = {
+    r"\[0\]\.base_lrs": lambda _, parts: parts[0].base_lrs.__setitem__(0, 0.5),
+    r"\[0\]\.options\.decay_from": lambda _, parts: setattr(parts[0].options, "decay_from", 1),
+    r"\[1\]\.gamma": lambda _, parts: setattr(parts[1], "gamma", 0.5),
+    r"\[2\]\.milestones": lambda _, parts: setattr(parts[2], "milestones", {778: 1}),
+    r"\[3\]\.lr_lambdas": lambda _, parts: setattr(parts[3], "lr_lambdas", [lambda _: 0.5]),
+    r"\.last_epoch": lambda scheduler, _: scheduler.step(),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("path", SCHEDULER_CHANGES)
+@pytest.mark.usefixtures("as_leader")
+def test_a_callback_that_changes_the_scheduler_of_workers_is_an_error(path):
+    program, parts = scheduled()
+    with pytest.raises(ValueError, match=f"a callback changed schedule.*{path}.*the learning rate schedule"):
+        program.train(callbacks=[lambda _: SCHEDULER_CHANGES[path](program.schedule, parts)], steps=1)
+
+
+@pytest.mark.usefixtures("as_leader")
+def test_a_step_hook_that_changes_the_scheduler_of_workers_is_an_error():
+    program, parts = scheduled()
+    program.optimizer.register_step_post_hook(lambda *_: setattr(parts[1], "gamma", 0.5))
+    with pytest.raises(ValueError, match=r"step hook changed schedule.*gamma.*the learning rate schedule"):
+        program.train(steps=1)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.usefixtures("as_leader")
+def test_a_callback_may_read_label_and_reload_the_scheduler():
+    (found, parts), (expected, plain_parts) = scheduled(), scheduled()
+
+    def log(progress):
+        found.schedule.get_last_lr().append(progress.loss)
+        found.schedule.logged_step = progress.step
+        parts[0].record(progress.loss)
+        found.schedule.load_state_dict(copy.deepcopy(found.schedule.state_dict()))
+
+    losses = found.train(callbacks=[log])
+    torch.testing.assert_close(losses, train_plain_with_scheduler(expected, lambda: None))
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+    assert parts[0].calls == plain_parts[0].calls
+
+
+def test_one_process_applies_a_change_of_the_scheduler():
+    (found, parts), (expected, plain_parts) = scheduled(), scheduled()
+    found.train(callbacks=[lambda _: setattr(parts[1], "gamma", 0.5)])
+    train_plain_with_scheduler(expected, lambda: setattr(plain_parts[1], "gamma", 0.5))
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
 
 
 def test_one_process_applies_the_changes_of_a_callback():
