@@ -56,8 +56,11 @@ class Constants:
         self._layers = _find_constants(model)
         self._context = _context(model, generator)
         self._edited: dict[str, _Constant] = {}
-        #: The labels of the parameters that differ in a run that started from another pretrained model.
-        self._from_other_model: set[str] = set()
+        self._trainable_size = sum(each.numel() for index in range(len(model)) for each in model.optimized(index))
+        #: The labels of the parameters that differ, even if a new random draw may explain that.
+        self._differing: set[str] = set()
+        #: Whether one of them belongs to a run that started from a pretrained model with another source.
+        self._has_other_source = False
         self._reported: set[str] = set()
 
     def origin(self, index: int) -> Origin:
@@ -111,8 +114,9 @@ class Constants:
             differs = ~torch.isclose(old, new, rtol=_VALUE_TOLERANCE, atol=0)
             if not differs.any() or (old - new).double().norm() <= tolerance * old.double().norm():
                 return False
-            if constant.is_parameter and context["pretrained"] != self._context["pretrained"]:
-                self._from_other_model.add(constant.label)
+            if constant.is_parameter:
+                self._differing.add(constant.label)
+                self._has_other_source |= context["pretrained"] != self._context["pretrained"]
             # The tests need enough values. The generator is weak evidence, since a script may set its seed late.
             is_seeded = context["generator"] == self._context["generator"] and not constant.is_parameter
             max_untested = _MIN_TESTED_VALUES if constant.is_in_loss else _MIN_ORDERED_VALUES if is_seeded else 0
@@ -124,9 +128,11 @@ class Constants:
 
     def _report(self) -> None:
         frozen = {each.label: each for each in self._all() if each.is_parameter}
-        # The same pretrained model may have moved to another path, and have a new, random head.
-        other = {label: each for label, each in frozen.items() if label in self._from_other_model}
-        if 2 * sum(each.shape.numel() for each in other.values()) > sum(it.shape.numel() for it in frozen.values()):
+        # Another backbone looks like a new random draw, but few models consist mostly of frozen random weights. The
+        # source alone is not enough: the same model may have moved to another path, and have a new, random head.
+        other = {label: each for label, each in frozen.items() if label in self._differing}
+        size = sum(each.shape.numel() for each in frozen.values()) + self._trainable_size * (not self._has_other_source)
+        if 2 * sum(each.shape.numel() for each in other.values()) > size:
             self._edited |= other
         edited = [each for label, each in self._edited.items() if label not in self._reported]
         self._reported.update(self._edited)

@@ -189,10 +189,11 @@ def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume
     torch.testing.assert_close(found, expected)
 
 
-def test_another_base_model_is_reported_whenever_the_run_resumes(tmp_path):
+@pytest.mark.parametrize(("size", "has_source"), [(80, True), (500, False)])
+def test_another_base_model_is_reported_whenever_the_run_resumes(size, has_source, tmp_path):
     def make(seed):
-        values = torch.randn(500, generator=seeded(seed))
-        return classifier(Scale(values, "frozen", f"base{seed}"))
+        values = torch.randn(size, generator=seeded(seed))  # the model has 92 other weights
+        return classifier(Scale(values, "frozen", f"base{seed}" * has_source))
 
     losses = make(1).train(out=tmp_path, steps=2)
     for steps in (3, 4):
@@ -221,8 +222,10 @@ def test_a_checkpoint_without_the_origin_of_its_constants_resumes(tmp_path):
 
 
 def compare_constants(old, new, kind):
+    trained = nn.Linear(100, 100, device="meta")
+
     def constants(values, generator):
-        model = Model([Scale(values, kind)], None, None, None, 0)
+        model = Model([Scale(values, kind), trained], None, None, None, 0)
         return Constants(model, generator, has_copy=False)
 
     constants(new, 1).compare_description(constants(old, 2).describe())
