@@ -20,6 +20,7 @@ from .codec import is_dense, raw_bytes
 from .interception import Interceptor
 from .nested import tensors
 from .python_counts import PythonCounts
+from .unavailable import is_stand_in
 
 _MEANS = {"mean", "nanmean"}
 _SUMS = {"sum", "nansum", "count_nonzero", "dot"}
@@ -171,6 +172,8 @@ class _Tracer(Interceptor):
             self._record_python_conversion(name, result, origin)
             if name in _CONDITIONS or (origin.count is not None and isinstance(result, int | torch.Size)):
                 self._conditions[user_stack(trace.__code__)] += 1
+        elif is_stand_in(outputs[0]) and (outputs[0].ndim == 0 or name == "unique"):
+            return result  # this replayed statistic of an earlier segment is neither a count nor a term
         elif name == "unique" and not outputs[0].requires_grad:
             self._distinct_values = crc32(raw_bytes(outputs[0]).data)
         elif _has_data_dependent_size(name, args, kwargs):

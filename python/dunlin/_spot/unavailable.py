@@ -49,7 +49,7 @@ class Unavailable:
 
     def mark(self, tensor: Tensor, source: Tensor | None = None) -> None:
         """Marks a stand-in for an activation, or a tensor that derives from the parameter `source`."""
-        if not isinstance(tensor, _MarkedTensor):
+        if not is_stand_in(tensor):
             self._marked[id(tensor)] = weakref.ref(tensor), source
             tensor.__class__ = _marked_class(tensor.__class__)
 
@@ -64,13 +64,26 @@ class Unavailable:
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Performs a call with a marked argument. Only replayed code may use its values, to compute more stand-ins."""
         call = observe_call(function_name(function), function, args, kwargs)
-        if used := [operand for operand in call.operands if isinstance(operand, _MarkedTensor)]:
+        if used := list(filter(is_stand_in, call.operands)):
             _, source = self._marked[id(used[0])]
             if call.is_read or not self._is_replaying():
                 raise self._fail(source)
             for tensor in call.produced:
                 (self.mark_written if tensor in set(call.operands) else self.mark)(tensor, source)
         return call.result
+
+
+def is_stand_in(tensor: Tensor) -> bool:
+    """Returns whether a tensor is marked, so that its values are meaningless."""
+    return isinstance(tensor, _MarkedTensor)
+
+
+def unmarked(tensor: Tensor) -> Tensor:
+    """Returns `tensor`, or for a stand-in a view that Dunlin's own code can read without ending the pass."""
+    if not is_stand_in(tensor):
+        return tensor
+    with _without_subclasses():
+        return tensor.detach()
 
 
 #: The pass that this thread is running.

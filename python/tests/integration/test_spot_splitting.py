@@ -147,6 +147,26 @@ def test_a_step_counter_may_be_read_outside_its_module(owner, layers):
     assert_matches_plain(make)
 
 
+def computes_statistics(net, x):
+    hidden = net.stem(x) + net.offset / net.offset.abs().mean()
+    hidden.mean().detach()  # as if for a log
+    for block in net.blocks:
+        hidden = block(hidden)
+    return net.head(hidden)
+
+
+@pytest.mark.parametrize("frozen", [(), ("offset", "stem", "blocks"), ("offset", "stem", "blocks.1.0.bias")])
+def test_the_checks_accept_frozen_parameters_and_statistics_before_the_blocks(frozen, tmp_path):
+    def make():
+        task = program(computes_statistics)
+        for name, parameter in task.model.named_parameters():
+            parameter.requires_grad_(not name.startswith(frozen))
+        return task
+
+    assert len(build(make())) == 4
+    assert_matches_plain(make, out=tmp_path)  # a run directory needs a fingerprint, as a worker does
+
+
 def run_stages(function, bounds, recompute=False):
     """Returns a micro-batch's loss and gradient, with a separate model for each stage that holds only that stage."""
     leader, stages, value, gradient, chunks = Replica(build(program(function, 0.3))), [], None, None, []
