@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
+import re
 import sys
 import traceback
 import warnings
@@ -38,8 +39,11 @@ from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
 #: The methods with which PEFT computes frozen weights from adapters. Those are never averaged, so the adapters must be
-#: first. `merge_and_unload` may replace other layers before it calls the `merge` of a layer.
-_MERGE_METHODS = ("merge", "merge_and_unload", "add_weighted_adapter")
+#: first. `merge_and_unload` may replace other layers before it calls the `merge` of a layer. The function
+#: `convert_to_lora` calls `supports_lora_conversion` before it reads any weight.
+_MERGE_METHODS = re.compile("merge|merge_and_unload|add_weighted_adapter|supports_lora_conversion")
+#: The methods that return such weights, such as `get_delta_weight`. A loss may use their results too.
+_DELTA_METHODS = re.compile(r"get_\w*(delta|merged)\w*")
 
 
 class Backend:
@@ -58,7 +62,7 @@ class Backend:
         self._model_count = 0
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
-        #: Under local SGD: the classes that have been searched for `_MERGE_METHODS`.
+        #: Under local SGD: the classes that have been searched for `_MERGE_METHODS` and `_DELTA_METHODS`.
         self._module_types = WeakSet[type]()
         #: The backend that the script has asked for, for each process group.
         self._requested_names = WeakKeyDictionary[Any, str]()
@@ -184,18 +188,20 @@ class Backend:
             _register_hook(ddp, compression.reduce_bucket)
 
     def _watch_merges(self) -> None:
-        """Wrap the `_MERGE_METHODS` of all PEFT classes, because DDP may wrap only a part of the model that merges."""
+        """Wrap the methods of all PEFT classes that compute weights, because DDP may wrap only a part of the model."""
         for module_type in _subclasses(nn.Module):
             if any(base.__module__.startswith("peft.") for base in module_type.__mro__):
                 for owner in set(module_type.__mro__).difference(self._module_types):
                     self._module_types.add(owner)
-                    for name in vars(owner).keys() & _MERGE_METHODS:
-                        _call_before(owner, name, self._before_merge)
+                    for name in [name for name, member in vars(owner).items() if inspect.isfunction(member)]:
+                        if _MERGE_METHODS.fullmatch(name):
+                            _call_outside_forward(owner, name, self._before_use)
+                        elif _DELTA_METHODS.fullmatch(name):
+                            _call_outside_forward(owner, name, self._before_delta)
 
-    def _before_merge(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
-        # The LoRA layer for `MultiheadAttention` merges temporarily in every forward pass, with or without DDP.
-        if not any(frame.f_code.co_name == "_call_impl" for frame, _ in traceback.walk_stack(None)):
-            self._before_use(module)
+    def _before_delta(self, module: nn.Module) -> None:
+        if self._local_sgd is not None:
+            self._local_sgd.before_derived_weight(module)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
@@ -334,3 +340,20 @@ def _call_before(owner: object, name: str, hook: Callable[..., None]) -> None:
         return original(*args, **kwargs)
 
     _wrap([owner], name, call_both)
+
+
+def _call_outside_forward(owner: type, name: str, hook: Callable[[nn.Module], None]) -> None:
+    """Make a module's method call `hook` first, except in a forward pass, where many PEFT layers use such methods."""
+    is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)  # PyTorch 2.3
+
+    def call_both(original: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        # A compiled pass must not reach the inspection of the stack, which would break its graph.
+        if not is_compiling() and not _is_in_forward():
+            hook(module)
+        return original(module, *args, **kwargs)
+
+    _wrap([owner], name, call_both)
+
+
+def _is_in_forward() -> bool:
+    return any(frame.f_code.co_name == "_call_impl" for frame, _ in traceback.walk_stack(sys._getframe()))

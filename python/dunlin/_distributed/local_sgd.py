@@ -49,7 +49,7 @@ class LocalSgd:
         self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
-        #: The optimizer steps after which another rank's pass last prevented an average that this rank had requested.
+        #: The optimizer steps after which a pass last prevented an average that this rank needed.
         self._refused_at: int | None = None
         #: The checksums of the frozen parameters at the latest requested average. Later changes are the script's own.
         self._frozen_checksums: dict[str, int] = {}
@@ -195,6 +195,13 @@ class LocalSgd:
         if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):
             self.request_average(module)
 
+    def before_derived_weight(self, module: nn.Module) -> None:
+        """Request an average before a weight is computed from `module`, unless it may be for the current loss."""
+        if not (torch.is_grad_enabled() and self._needs_weights()):
+            self.request_average(module)
+        elif self._steps >= self._next_request:
+            self._refused_at = self._steps
+
     def request_average(self, module: nn.Module) -> None:
         """Make the replicas identical if `module` overlaps a model and all ranks are at the same step."""
         job = self._job
@@ -218,7 +225,7 @@ class LocalSgd:
         if self._refused_at == self._steps and self._model_steps % self._interval:
             self._job.group.warn_once(
                 "refused",
-                f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because another "
+                f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because a "
                 "rank awaited a backward pass. Compute outputs that need none under torch.no_grad()",
             )
         self._make_identical()

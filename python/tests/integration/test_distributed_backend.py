@@ -1325,6 +1325,54 @@ def test_a_weighted_adapter_is_computed_from_the_average(strategy):
         torch.testing.assert_close(combined, expected, msg=lambda message, case=case: f"{case}: {message}")
 
 
+def derive_weight(way):
+    """Return the trained adapter of this rank, and on rank 0 the change of the weight that `way` computes from it."""
+    peft = importlib.import_module("peft")
+    config = peft.MissConfig if way == "miss" else partial(peft.LoraConfig, lora_alpha=2)
+    model = peft.get_peft_model(inner := mlp(), config(r=2, target_modules=["0"]))
+    train(DistributedDataParallel(model), sgd(model), map(batch, range(6)))
+    trained, delta = [tensor.detach().clone() for tensor in model.parameters() if tensor.requires_grad], None
+    if launcher_rank() == 0 and way.startswith("get_"):
+        delta = getattr(inner[0], way)("default").detach()
+    elif launcher_rank() == 0:
+        first, second = peft.convert_to_lora(model, rank=2)[1].values()
+        delta = second @ first
+    dist.destroy_process_group()
+    return trained, delta
+
+
+def test_a_delta_weight_and_a_conversion_to_lora_are_computed_from_the_average():
+    ways = "get_delta_weight", "get_additive_delta", "lora", "miss"  # The conversion of MiSS computes no delta.
+    results = launch(in_successive_groups, Settings("local:4"), *(partial(derive_weight, way) for way in ways))
+    for way, (first, delta), (second, _) in zip(ways, *results, strict=True):
+        assert not torch.allclose(first[-1], second[-1]), way
+        means = [(own + other) / 2 for own, other in zip(first, second, strict=True)]
+        expected = means[0].T.repeat(1, 3) if way == "miss" else means[1] @ means[0]
+        torch.testing.assert_close(delta, expected, msg=lambda message, way=way: f"{way}: {message}")
+
+
+def penalize_delta_weight(awaits_backward):
+    """Train with a delta weight in the forward pass and in the loss, and return the warnings about a later one."""
+    peft = importlib.import_module("peft")
+    model = peft.get_peft_model(inner := mlp(), peft.LoHaConfig(r=2, target_modules=["0"]))
+    ddp, optimizer = DistributedDataParallel(model), sgd(model)
+    with patch.object(Averaging, "average", side_effect=AssertionError("training has requested an average")):
+        for points, labels, _ in map(batch, range(3)):
+            (cross_entropy(ddp(points), labels) + inner[0].get_delta_weight("default").square().sum()).backward()
+            optimizer.step()
+    _output = ddp(points) if awaits_backward else None
+    inner[0].get_delta_weight("default")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dist.destroy_process_group()
+    return ["its own replica after the last step" in str(warning.message) for warning in caught]
+
+
+def test_a_delta_weight_in_a_pass_averages_nothing():
+    scripts = (partial(penalize_delta_weight, awaits_backward) for awaits_backward in (False, True))
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[[], [True]]] * 2
+
+
 def load_through(owner):
     """Load ones into a trained model through `owner`, and return the parameters."""
     model = mlp()
