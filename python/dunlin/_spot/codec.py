@@ -13,7 +13,6 @@ from torch import Tensor
 
 from .._torch_state import MemoryReader
 from .nested import rebuild
-from .unavailable import unmarked
 
 Bytes = NDArray[np.uint8]
 
@@ -108,7 +107,6 @@ def is_dense(tensor: Tensor) -> bool:
 
 def flat_bytes(tensor: Tensor) -> Tensor:
     """Returns the bytes of a tensor in row-major order, on its device."""
-    tensor = unmarked(tensor)
     if tensor.requires_grad or tensor.layout != torch.strided:
         tensor = tensor.detach().to_dense()
     # A "contiguous" tensor with fewer than two elements can have any stride.

@@ -126,7 +126,7 @@ class ExternalState:
 
     def _variables(self, function: FunctionType) -> list[Named]:
         """Returns the closure, defaults and global variables of a function, including those of imported modules."""
-        names = _mentioned_names(function.__code__)
+        names = mentioned_names(function.__code__)
         imported = [module for name in names if type(module := function.__globals__.get(name)) is ModuleType]
         found = captured_objects(function)
         for namespace in [
@@ -188,5 +188,5 @@ def _is_installed(package: str) -> bool:
     )
 
 
-def _mentioned_names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))
+def mentioned_names(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))

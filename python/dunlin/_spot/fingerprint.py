@@ -30,6 +30,7 @@ from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
 from .placeholders import is_placeholder, synthetic_state
 from .reachable_state import sampled_values
+from .unavailable import is_stand_in
 
 #: Attributes of standard modules whose effect the probe may miss.
 _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sparse")
@@ -171,7 +172,7 @@ class _ConstantRecorder(Interceptor):
 
     def _is_small_constant(self, tensor: Tensor) -> bool:
         is_dense = tensor.layout == torch.strided and not tensor.is_nested
-        is_constant = tensor not in self._temporaries and not tensor.requires_grad
+        is_constant = not (tensor in self._temporaries or tensor.requires_grad or is_stand_in(tensor))
         return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
 
 

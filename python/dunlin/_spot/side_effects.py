@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from .buffers import buffers_of
 from .codec import is_dense
 from .dataset_digest import scan
-from .external_state import ExternalState, _mentioned_names, preserved
+from .external_state import ExternalState, mentioned_names, preserved
 from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
 from .optimizers import changed_names, plain_values, schedule_parts
@@ -234,7 +234,7 @@ def _scheduler_settings(scheduler: Any) -> object:
         function = member.fget if isinstance(member, property) else member
         if isinstance(function, FunctionType) and function not in seen:
             seen.add(function)
-            names |= (mentioned := _mentioned_names(function.__code__))
+            names |= (mentioned := mentioned_names(function.__code__))
             pending += [scope.get(name) for scope in [function.__globals__, *classes] for name in mentioned]
             pending.append(vars(function).get("__wrapped__"))
     names -= {"_last_lr"}  # `get_last_lr` returns this list to the script, and a step replaces it

@@ -78,14 +78,6 @@ def is_stand_in(tensor: Tensor) -> bool:
     return isinstance(tensor, _MarkedTensor)
 
 
-def unmarked(tensor: Tensor) -> Tensor:
-    """Returns `tensor`, or for a stand-in a view that Dunlin's own code can read without ending the pass."""
-    if not is_stand_in(tensor):
-        return tensor
-    with _without_subclasses():
-        return tensor.detach()
-
-
 #: The pass that this thread is running.
 _CURRENT = ContextVar[Unavailable | None]("unavailable", default=None)
 
