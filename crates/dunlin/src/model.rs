@@ -255,3 +255,9 @@ impl Model {
         migrate_settings(stored, (self.defaults)(), self.details.settings, is_old)
     }
 }
+
+/// Returns the pairs from which [`Model::settings`] builds `settings`.
+pub(crate) fn setting_pairs(settings: &Value) -> Vec<(String, String)> {
+    let entries = settings.as_object().into_iter().flatten();
+    entries.map(|(name, value)| (name.clone(), value.to_string())).collect()
+}

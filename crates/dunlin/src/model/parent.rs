@@ -7,7 +7,7 @@ mod matching;
 mod reindex;
 
 use super::saved::NAMES;
-use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
+use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry, setting_pairs};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
 use crate::data::{Block, Data, Kind, ReadOptions, Rows, Schema, TrainingPairs, UNKNOWN};
@@ -128,9 +128,7 @@ impl ParentCard {
             let (parent, name) = (&self.card.model, model.name);
             return Err(self.id.error(&format!("this is a {parent} model, so {name} cannot start from it")));
         }
-        let inherited = self.card.settings.as_object().into_iter().flatten();
-        let mut pairs: Vec<(String, String)> =
-            inherited.map(|(name, value)| (name.clone(), value.to_string())).collect();
+        let mut pairs = setting_pairs(&self.card.settings);
         pairs.extend(overrides.into_iter().map(|(name, text)| (name.into(), text.into())));
         let settings = model.settings(pairs.iter().map(|(name, text)| (name.as_str(), text.as_str())))?;
         let (mut settings, rules) = (model.prepare_warm_start)(&settings)?;

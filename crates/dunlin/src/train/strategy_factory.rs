@@ -9,7 +9,7 @@ use crate::run::Run;
 use crate::run::event::Event;
 use crate::strategy::allreduce::AllReduce;
 use crate::strategy::async_rotation::AsyncRotation;
-use crate::strategy::async_rotation::order::{self, ReplayLog};
+use crate::strategy::async_rotation::order::ReplayLog;
 use crate::strategy::ps::{ParameterServer, place_shards};
 use crate::strategy::replicas::Replicas;
 use crate::strategy::rotation::{MakeRows, Rotation};
@@ -167,7 +167,9 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     let is_async = state.run.strategy == StrategySpec::RotationAsync;
     let visit_log = state.run.replay.as_deref().filter(|_| is_async);
     let replay_log = visit_log.map(|path| ReplayLog::read(path, &state.visit_log_header())).transpose()?;
-    if let Some(text) = order::replay_warning(state.run, &state.algorithm.model()) {
+    if let Some(text) =
+        replay_log.as_ref().and_then(|log| log.settings_warning(state.run, &state.algorithm.model()))
+    {
         state.observer.event(&Event::Warning { text });
     }
     let is_partitioned = state.is_partitioned();

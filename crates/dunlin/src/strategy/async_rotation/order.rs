@@ -12,7 +12,7 @@
 //! The column `lap` holds the index of the pass, counting the initialization passes of `Algorithm::begin`.
 //! Format 2 lacks the model and its settings.
 
-use crate::model::Model;
+use crate::model::{Model, setting_pairs};
 use crate::rng::Stream;
 use crate::run::{Run, model_settings};
 use crate::{Error, Result};
@@ -131,25 +131,7 @@ pub fn recorded_settings(path: &Path, model: &Model) -> Result<Vec<(String, Stri
         None if first.starts_with("dunlin order 2:") => (model.config_defaults)(),
         None => return Ok(Vec::new()),
     };
-    let settings = model.migrate_settings(&stored, false);
-    Ok(settings
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(name, value)| (name.clone(), value.to_string()))
-        .collect())
-}
-
-/// Returns a warning if `run` replays a log with other settings, or from another parent, than the log records.
-pub(crate) fn replay_warning(run: &Run, model: &Model) -> Option<String> {
-    let path = run.replay.as_deref()?;
-    let (_, stored) = parse_settings(&first_line(path)?)?;
-    let migrated = |settings| Run { settings: model.migrate_settings(settings, false), ..run.clone() };
-    let (option, current, recorded) = migrated(&run.settings).first_difference(&migrated(&stored))?;
-    Some(format!(
-        "--replay {}: the log was written with {option} {recorded}, but this run has {current}, so the model will differ",
-        path.display()
-    ))
+    Ok(setting_pairs(&model.migrate_settings(&stored, false)))
 }
 
 fn first_line(path: &Path) -> Option<String> {
@@ -176,6 +158,8 @@ fn write_lines(path: &Path, header: &str, visits: &[Visit]) -> Result<()> {
 pub struct ReplayLog {
     lanes: Vec<VecDeque<Visit>>,
     file_name: String,
+    /// The settings of the run that wrote the log. Format 2 has none.
+    settings: Option<Value>,
     /// Chooses among the runnable visits. Every choice gives the same result.
     rng: Stream,
 }
@@ -192,7 +176,9 @@ impl ReplayLog {
         let text = String::from_utf8(bytes)
             .map_err(|_| invalid("not a text file; pass a file written by --log-order".into()))?;
         let mut lines = text.lines().enumerate();
-        let count = parse_header(lines.next().map_or("", |(_, line)| line), &file_name, header)?;
+        let first = lines.next().map_or("", |(_, line)| line);
+        let settings = parse_settings(first).map(|(_, settings)| settings);
+        let count = parse_header(first, if settings.is_some() { 3 } else { 2 }, &file_name, header)?;
         let LogHeader { lanes, row_blocks, seed, .. } = *header;
         let mut by_lane = vec![VecDeque::new(); lanes];
         for (line, text) in lines.skip(1) {
@@ -214,7 +200,18 @@ impl ReplayLog {
                  {found}"
             )));
         }
-        Ok(ReplayLog { lanes: by_lane, file_name, rng: crate::rng::stream(seed, "replay", &[]) })
+        Ok(ReplayLog { lanes: by_lane, file_name, settings, rng: crate::rng::stream(seed, "replay", &[]) })
+    }
+
+    /// Returns a warning if `run` has other settings, or another parent, than the log records.
+    pub(crate) fn settings_warning(&self, run: &Run, model: &Model) -> Option<String> {
+        let migrated = |settings| Run { settings: model.migrate_settings(settings, false), ..run.clone() };
+        let (option, current, recorded) =
+            migrated(&run.settings).first_difference(&migrated(self.settings.as_ref()?))?;
+        Some(format!(
+            "--replay {}: the log was written with {option} {recorded}, but this run has {current}, so the model will differ",
+            self.file_name
+        ))
     }
 
     /// Removes and returns the next visit of a random lane for which `is_runnable` is true.
@@ -240,8 +237,8 @@ impl ReplayLog {
     }
 }
 
-/// Checks the first line of a log against `header` and returns its visit count.
-fn parse_header(first: &str, file_name: &str, header: &LogHeader) -> Result<usize> {
+/// Checks the first line of a log in this `format` against `header`, and returns its visit count.
+fn parse_header(first: &str, format: u8, file_name: &str, header: &LogHeader) -> Result<usize> {
     if first.starts_with("dunlin order 1:") {
         return Err(Error::Usage(format!(
             "--replay {file_name}:1: the log is from an older dunlin and does not identify its data; record \
@@ -249,10 +246,7 @@ fn parse_header(first: &str, file_name: &str, header: &LogHeader) -> Result<usiz
         )));
     }
     let expected = header.line(3);
-    let rest = match parse_settings(first) {
-        Some(_) => first.strip_prefix(&expected),
-        None => first.strip_prefix(&header.line(2)),
-    };
+    let rest = first.strip_prefix(&header.line(format));
     let count = rest.filter(|rest| rest.starts_with(", ")).and_then(|rest| rest.strip_suffix(" visits"));
     count.and_then(|count| count.rsplit_once(", ")?.1.parse().ok()).ok_or_else(|| {
         let excerpt: String = first.chars().take(120).collect();
