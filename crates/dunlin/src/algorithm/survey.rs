@@ -115,14 +115,31 @@ impl<'a> Survey<'a> {
     /// Returns an error if a block cannot be read or a rank fails.
     pub fn all_reduce<T: Serialize + DeserializeOwned>(
         &mut self,
+        summary: T,
+        add: impl FnMut(&mut T, &Block),
+        merge: impl Fn(&mut T, T),
+    ) -> Result<T> {
+        self.all_reduce_until(summary, |_| false, add, merge)
+    }
+
+    /// Works like [`Survey::all_reduce`], but a rank reads no more blocks once its summary `is_complete`.
+    ///
+    /// # Errors
+    /// Returns an error if a block cannot be read or a rank fails.
+    pub fn all_reduce_until<T: Serialize + DeserializeOwned>(
+        &mut self,
         mut summary: T,
+        is_complete: impl Fn(&T) -> bool,
         mut add: impl FnMut(&mut T, &Block),
         merge: impl Fn(&mut T, T),
     ) -> Result<T> {
         for lane in self.group.local_blocks(self.lanes) {
+            if is_complete(&summary) {
+                break;
+            }
             (self.blocks)(Group::single(), lane, &mut |block| {
                 add(&mut summary, block);
-                ControlFlow::Continue(())
+                if is_complete(&summary) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
         self.group.all_reduce(summary, merge)

@@ -138,10 +138,11 @@ pub(crate) fn survey_sums(
 
 /// Returns the columns that have a value other than 0 and 1, or `None` if there are more than `limit`.
 fn survey_non_binary_columns(data: &mut Survey, limit: usize) -> Result<Option<BTreeSet<u32>>> {
+    let exceeds_limit = |found: &BTreeSet<u32>| found.len() > limit;
     let add = |found: &mut BTreeSet<u32>, block: &Block| {
         let Some((mut rows, labels)) = Rows::new(block) else { return };
         for row in 0..labels.len() {
-            if found.len() > limit {
+            if exceeds_limit(found) {
                 break;
             }
             let (columns, values) = rows.row(row);
@@ -149,8 +150,9 @@ fn survey_non_binary_columns(data: &mut Survey, limit: usize) -> Result<Option<B
             found.extend(entries.map(|(column, _)| column));
         }
     };
-    let found = data.all_reduce(BTreeSet::new(), add, |found, others| found.extend(others))?;
-    Ok((found.len() <= limit).then_some(found))
+    let found =
+        data.all_reduce_until(BTreeSet::new(), exceeds_limit, add, |found, others| found.extend(others))?;
+    Ok((!exceeds_limit(&found)).then_some(found))
 }
 
 /// Warns if `auto` has chosen a solver that cannot standardize the features, although they need it.
