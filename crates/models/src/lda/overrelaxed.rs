@@ -138,13 +138,13 @@ impl Batch {
             let random = rng.next();
             *pair = [random as u32, (random >> 32) as u32];
         }
-        let [in_document, of_word, overall] = &self.old_counts;
+        let [document_counts, word_counts, topic_totals] = &self.old_counts;
         let mut thresholds = [0.0; BATCH];
         for i in 0..BATCH {
             let weight_without = |tokens: i32| {
-                (in_document[i].wrapping_sub(tokens) as f32 + prior.alpha)
-                    * prior.inverse_total(overall[i].wrapping_sub(tokens))
-                    * prior.smoothed_count(of_word[i].wrapping_sub(tokens))
+                (document_counts[i].wrapping_sub(tokens) as f32 + prior.alpha)
+                    * prior.inverse_total(topic_totals[i].wrapping_sub(tokens))
+                    * prior.smoothed_count(word_counts[i].wrapping_sub(tokens))
             };
             let (weight, total) = (weight_without(1), totals[i]);
             let circle = total - weight_without(0) + weight;
@@ -223,9 +223,9 @@ impl<S: Simd> Sampler<'_, S> {
         let document_counts = &counts.documents[document..][..vectors];
         let (sums, mut sum) = (&mut self.sums[i * vectors..][..vectors], simd.splat(0.0));
         for v in 0..vectors {
-            let in_document = simd.add(simd.counts(&document_counts[v]), simd.splat(prior.alpha));
-            let of_word = simd.add(simd.counts(word_counts.vector(v)), simd.splat(prior.beta));
-            sum = simd.fma(simd.mul(in_document, simd.floats(&self.inverses[v])), of_word, sum);
+            let document_factor = simd.add(simd.counts(&document_counts[v]), simd.splat(prior.alpha));
+            let word_factor = simd.add(simd.counts(word_counts.vector(v)), simd.splat(prior.beta));
+            sum = simd.fma(simd.mul(document_factor, simd.floats(&self.inverses[v])), word_factor, sum);
             sums[v] = sum;
         }
         (batch.words[i], batch.documents[i], batch.old_topics[i]) = (word, document, topic);
