@@ -177,27 +177,50 @@ fn the_best_model_is_resumed_only_with_its_test_data() {
 }
 
 #[test]
-fn lda_keeps_its_assignments_or_refuses_if_the_strategy_changes() {
+fn lda_keeps_its_assignments_if_the_strategy_changes() {
     let dir = TestDir::new();
     let line =
         "train lda --train sample:documents --set topics=10 --lanes 2 --epochs 10 --checkpoint-epochs 1";
-    let resume =
-        |out: &str, flags: &str| dir.run_line(&format!("train --out {out} --resume --epochs 30 {flags}"));
-    let loglik = |out: &str, flags: &str| {
-        let output = resume(out, &format!("--json --quiet {flags}")).assert_exit(0);
+    let loglik = |first: &str, second: &str, flags: &str| {
+        let out = format!("--out {first}-{second}{}", flags.len());
+        dir.run_line(&format!("{line} --strategy {first} {out} {flags}")).assert_exit(0);
+        let resume = format!("train {out} --resume --epochs 30 --strategy {second} --json --quiet");
+        let output = dir.run_line(&resume).assert_exit(0);
         let outcome: serde_json::Value = serde_json::from_str(output.out.lines().last().unwrap()).unwrap();
         outcome["metrics"]["train_loglik_per_token"].as_f64().unwrap()
     };
-    for (out, strategy) in [("kept", "rotation"), ("changed", "rotation"), ("whole", "bsp")] {
-        dir.run_line(&format!("{line} --strategy {strategy} --out {out}")).assert_exit(0);
+    for (first, second, flags) in
+        [("rotation", "bsp", ""), ("bsp", "rotation", ""), ("bsp", "rotation", "--memory 200MB")]
+    {
+        // The last 20 epochs gain about 0.2.
+        let (kept, changed) = (loglik(first, first, flags), loglik(first, second, flags));
+        assert!((kept - changed).abs() < 0.05, "{first} to {second}: {kept} against {changed}");
     }
-    // The last 20 epochs gain about 0.2.
-    let (kept, changed) = (loglik("kept", ""), loglik("changed", "--strategy bsp"));
-    assert!((kept - changed).abs() < 0.05, "{kept} against {changed}");
-    resume("whole", "--strategy rotation")
-        .assert_exit(2)
-        .assert_error(&["cannot change to a rotation strategy"]);
-    assert!(loglik("whole", "--strategy bsp") > kept - 0.2);
+}
+
+#[test]
+fn a_resume_rejects_a_strategy_that_selects_another_solver() {
+    let dir = TestDir::new();
+    let rows = "--train synth:softmax?n=400&columns=20&nonzeros=8&classes=2";
+    let cases = [
+        ("logistic", "allreduce", "ssp:2", 2),
+        ("logistic", "ssp:2", "bsp", 2),
+        ("logistic --set bias=false --set standardise=false", "allreduce", "bsp", 2),
+        ("lasso --set lambda=0.05", "allreduce", "bsp", 2),
+        ("dml", "bsp", "ssp:2", 2),
+        ("logistic", "allreduce", "bsp", 0),
+        ("logistic --set solver=proximal", "allreduce", "ssp:2", 0),
+    ];
+    for (out, (model, first, second, code)) in cases.into_iter().enumerate() {
+        let line = format!("train {model} {rows} --lanes 2 --checkpoint-epochs 1 --out run{out}");
+        dir.run_line(&format!("{line} --strategy {first} --epochs 2")).assert_exit(0);
+        let resumed =
+            dir.run_line(&format!("{line} --strategy {second} --epochs 3 --resume")).assert_exit(code);
+        if code != 0 {
+            resumed.assert_error(&["another solver", &format!("resume with --strategy {first}")]);
+            dir.run_line(&format!("{line} --strategy {first} --epochs 3 --resume")).assert_exit(0);
+        }
+    }
 }
 
 #[test]

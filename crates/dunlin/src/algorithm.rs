@@ -382,6 +382,10 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         true
     }
 
+    /// Converts a block's local state from a checkpoint, if the run resumes with a change to or from `rotation`. `cells`
+    /// holds the block as `step` now receives it: split by [`Unit::row_block`], or whole.
+    fn adapt_local(&self, _cells: &[&Block], _local: &mut Self::Local) {}
+
     /// Runs one pass over a block. The engine sizes blocks so that a unit takes at most about 50 ms.
     ///
     /// # Errors

@@ -217,11 +217,7 @@ impl Algorithm for Lda {
             Some(parent) => parent.assign(documents, &mut rng),
             None => (0..unit.block.samples()).map(|_| rng.below(self.config.topics) as u16).collect(),
         };
-        let lengths = documents
-            .offsets
-            .windows(2)
-            .map(|range| documents.counts[range[0] as usize..range[1] as usize].iter().sum());
-        let cell = Cell { topics, lengths: lengths.collect(), ..Cell::default() };
+        let cell = Cell { topics, lengths: document_lengths(documents), ..Cell::default() };
         self.add_counts(documents, &cell, params);
         let mut local = local.unwrap_or_default();
         local.cells.resize(unit.visits, Cell::default());
@@ -229,9 +225,12 @@ impl Algorithm for Lda {
         Ok(local)
     }
 
+    fn adapt_local(&self, cells: &[&Block], local: &mut Assignments) {
+        local.regroup(cells.iter().flat_map(|cell| documents(cell)).map(document_lengths));
+    }
+
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Assignments, sums: &mut Sums) -> Result<()> {
         let documents = documents(unit.block)?;
-        local.adapt_to_cells(unit.visits)?;
         if unit.visits > 1 && unit.visit == 0 {
             local.cache_document_counts(self.config.topics, self.sampler());
         }
@@ -476,6 +475,12 @@ fn documents(block: &Block) -> Result<&Documents> {
         Contents::Documents(documents) => Ok(documents),
         _ => Err(Error::Data(format!("block {}: lda requires documents (bags of words)", block.id))),
     }
+}
+
+/// Returns the number of tokens in each document.
+fn document_lengths(documents: &Documents) -> Vec<u32> {
+    let length = |range: &[u32]| documents.counts[range[0] as usize..range[1] as usize].iter().sum();
+    documents.offsets.windows(2).map(length).collect()
 }
 
 fn check(config: &Config, shape: &Shape) -> Result<()> {

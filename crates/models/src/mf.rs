@@ -295,6 +295,13 @@ impl Algorithm for Mf {
     /// run has too few. Under `rotation` one clock suffices, because only one lane holds a row at a time.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if self.config.solver == Solver::Als {
+            if data.lanes > 1 && !self.rotates {
+                return Err(Error::Usage(
+                    "mf: solver=als with several lanes requires exclusive access to item rows; use \
+                     --strategy rotation, or --lanes 1"
+                        .into(),
+                ));
+            }
             return Ok(1);
         }
         let has_item_trend = item_trend::is_strong(data, self.items, self.rating_count, self.mean)?;
@@ -371,7 +378,6 @@ impl Algorithm for Mf {
         }
         let local = local.unwrap_or_default();
         if self.config.solver == Solver::Als {
-            als::check_exclusive_items(unit)?;
             self.als_begin(ratings, params);
         }
         Ok(local)
@@ -396,7 +402,6 @@ impl Algorithm for Mf {
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut AlsState, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if self.config.solver == Solver::Als {
-            als::check_exclusive_items(unit)?; // A resumed run skips `begin`.
             self.als_step(unit, ratings, params, local);
             sums.add("ratings", ratings.ratings.len() as f64);
             return Ok(());

@@ -60,6 +60,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState>;
     /// Calls [`Algorithm::begin_uses_tables`].
     fn begin_uses_tables(&self) -> bool;
+    /// Calls [`Algorithm::adapt_local`].
+    fn adapt_local(&self, cells: &[&Block], local: &mut LocalState);
     /// Calls [`Algorithm::step`].
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()>;
     /// Calls [`Algorithm::end_clock`].
@@ -232,6 +234,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn begin_uses_tables(&self) -> bool {
         self.algorithm.begin_uses_tables()
+    }
+
+    fn adapt_local(&self, cells: &[&Block], local: &mut LocalState) {
+        self.algorithm.adapt_local(cells, local.get_mut());
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut LocalState, sums: &mut Sums) -> Result<()> {

@@ -4,11 +4,13 @@ use super::state::TrainingState;
 use super::tables::{has_replicas, is_partitioned};
 use crate::algorithm::StrategyKind;
 use crate::checkpoint::{self, Manifest, VerifiedCheckpoint};
+use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::strategy::scheduled;
-use crate::table::{Axis, Params, Replica};
+use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::{Error, Result};
+use std::ops::Deref;
 
 /// Returns a filter for the checkpoint files that `rank` reads: the shared files and those of its own
 /// lanes. If the checkpoint used another strategy, rows may be in any lane's file, so the rank reads them
@@ -60,7 +62,31 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
             block_count_hint(state, previous)
         )));
     }
+    if !checkpoint.is_start() && had_other_solver(state, previous) {
+        return Err(Error::Usage(format!(
+            "cannot resume with --strategy {}: {} would use another solver than the one that wrote {dir}; resume with \
+             --strategy {}, or start a new run with a solver that supports both strategies",
+            state.run.strategy, state.run.model, previous.strategy
+        )));
+    }
     Ok(())
+}
+
+/// Returns whether the strategy of the `previous` run selected another solver. Solvers are told apart by their tables.
+fn had_other_solver(state: &TrainingState, previous: &Run) -> bool {
+    let layout = |table: &TableSpec| (table.name.clone(), table.rows, table.width, table.element);
+    previous.strategy != state.run.strategy
+        && create_for(state, previous, state.run.has_memory_limit()).is_ok_and(|previous| {
+            !previous.plan().tables.iter().map(layout).eq(state.algorithm.plan().tables.iter().map(layout))
+        })
+}
+
+/// Returns the algorithm that the current settings give under the strategy of `run`, with or without a memory limit.
+fn create_for(state: &TrainingState, run: &Run, has_limit: bool) -> Result<Box<dyn DynAlgorithm>> {
+    state
+        .algorithm
+        .model()
+        .create(&state.run.settings, &run.training_context(&state.source.shape, !has_limit))
 }
 
 /// Restores the tables, the lanes and the position from `checkpoint`, which must not be the initial one.
@@ -83,9 +109,8 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
 
 /// Returns whether the model partitioned its data differently in a run that `had_limit` on its memory, or none.
 fn had_other_partitioning(state: &TrainingState, had_limit: bool) -> bool {
-    let context = state.run.training_context(&state.source.shape, !had_limit);
-    let previous = state.algorithm.model().create(&state.run.settings, &context);
-    previous.is_ok_and(|previous| previous.plan().cut != state.algorithm.plan().cut)
+    create_for(state, state.run, had_limit)
+        .is_ok_and(|previous| previous.plan().cut != state.algorithm.plan().cut)
 }
 
 /// Returns a hint for the error message if the block count differs from that of the run `previous`. The
@@ -173,6 +198,7 @@ fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> 
     let dir = checkpoint.location().display();
     let has_same_layout = checkpoint.manifest.run.strategy == state.run.strategy;
     let restores_strategy_state = restores_strategy_state(state, checkpoint);
+    let has_other_cells = checkpoint.manifest.run.rotates() != state.run.rotates();
     for lane in &mut state.lanes {
         let (params, restored_rows) = (&mut state.params, &mut state.restored.rows);
         let saved = checkpoint.load_lane(lane.number, |table, first, bytes| {
@@ -194,7 +220,13 @@ fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> 
         for (index, block) in ids.into_iter().enumerate() {
             let local = encoded.remove(&block).and_then(|bytes| state.algorithm.deserialize_local(&bytes)?);
             let missing = || Error::Damaged(format!("{dir}: the local state of block {block} is missing"));
-            lane.locals[index] = Some(local.ok_or_else(missing)?);
+            let mut local = local.ok_or_else(missing)?;
+            if has_other_cells {
+                let cells = (0..lane.cells).map(|cell| lane.blocks.get(index * lane.cells + cell));
+                let cells = cells.collect::<Result<Vec<_>>>()?;
+                state.algorithm.adapt_local(&cells.iter().map(Deref::deref).collect::<Vec<_>>(), &mut local);
+            }
+            lane.locals[index] = Some(local);
         }
     }
     Ok(())

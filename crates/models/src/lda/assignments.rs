@@ -5,7 +5,6 @@ use super::Sampler;
 use super::mh::{FullDocuments, TokensByWord};
 use super::sparse::{TopicLists, WordEntry};
 use crate::plateau::History;
-use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
 /// The topics of a block's tokens.
@@ -83,22 +82,20 @@ impl Assignments {
         DocumentTopics { topics, lengths }
     }
 
-    /// Adapts assignments from a checkpoint to a run whose blocks have `count` cells.
+    /// Divides the assignments among new cells, given the length of every document in each of them.
     ///
-    /// # Errors
-    /// Returns [`Error::Usage`] if they would have to be split, which needs the words of all cells at once.
-    pub(super) fn adapt_to_cells(&mut self, count: usize) -> Result<()> {
-        if count == 1 && self.cells.len() > 1 {
-            // The cells hold ascending ranges of words, so this is the order of the whole block.
-            let DocumentTopics { topics, lengths } = self.documents();
-            self.cells = vec![Cell { topics, lengths, ..Cell::default() }];
-            self.document_counts = DocumentCounts::Uncached;
-        } else if count != self.cells.len() {
-            let text = "cannot resume: lda cannot change to a rotation strategy; resume with the earlier --strategy, or \
-                        start a new run with --from";
-            return Err(Error::Usage(text.into()));
-        }
-        Ok(())
+    /// Cells hold ascending ranges of words, so a document's tokens have the same order in any division.
+    pub(super) fn regroup(&mut self, cell_lengths: impl Iterator<Item = Vec<u32>>) {
+        let documents = self.documents();
+        let mut remaining: Vec<&[u16]> = documents.iter().collect();
+        let take_cell = |lengths: Vec<u32>| {
+            let parts = remaining.iter_mut().zip(&lengths);
+            let topics =
+                parts.flat_map(|(rest, length)| rest.split_off(..*length as usize).unwrap_or_default());
+            Cell { topics: topics.copied().collect(), lengths, ..Cell::default() }
+        };
+        self.cells = cell_lengths.map(take_cell).collect();
+        self.document_counts = DocumentCounts::Uncached;
     }
 
     /// Returns the number of tokens.

@@ -706,3 +706,23 @@ fn rotation_preserves_the_posterior() {
         assert!((mean - one_lane).abs() < 0.06, "{sampler:?}: {mean}, one lane {one_lane}");
     }
 }
+
+#[test]
+fn every_token_keeps_its_topic_when_a_block_is_split_or_joined() {
+    let options = dunlin::data::ReadOptions::default();
+    let data = dunlin::data::read("sample:documents", &options, None).unwrap();
+    let (model, _) = Lda::new(&config(7, Sampler::Dense), &context(&data.shape)).unwrap();
+    let by_word = |block: &Block| -> Vec<u16> {
+        let Documents { words, counts, .. } = documents(block).unwrap();
+        words.iter().zip(counts).flat_map(|(word, count)| vec![*word as u16 % 7; *count as usize]).collect()
+    };
+    let whole = &data.blocks[0];
+    let lengths = document_lengths(documents(whole).unwrap());
+    let cell = Cell { topics: by_word(whole), lengths, ..Cell::default() };
+    let mut local = Assignments { cells: vec![cell], ..Assignments::default() };
+    let split = whole.clone().cells(&[0..10, 10..10, 10..90, 90..data.shape.columns]).unwrap();
+    for cells in [split.iter().collect(), vec![whole]] {
+        model.adapt_local(&cells, &mut local);
+        assert!(local.cells.iter().map(|cell| cell.topics.clone()).eq(cells.into_iter().map(by_word)));
+    }
+}

@@ -15,7 +15,7 @@
 
 use super::{ITEM_SUMS, ITEMS, Mf, USERS};
 use dunlin::data::Ratings;
-use dunlin::{Error, Params, Result, Unit};
+use dunlin::{Params, Unit};
 use dunlin_math::isa;
 use dunlin_math::simd::{self, Simd};
 use serde::{Deserialize, Serialize};
@@ -27,18 +27,6 @@ const CHUNK_LEN: usize = 8;
 
 /// The maximum number of a row's ratings that are accumulated together.
 const BATCH_LEN: usize = 32;
-
-/// Checks that no other lane holds the item rows of `unit`.
-pub(super) fn check_exclusive_items(unit: &Unit) -> Result<()> {
-    if unit.lanes > 1 && unit.visits == 1 {
-        return Err(Error::Usage(
-            "mf: solver=als with several lanes requires exclusive access to item rows; use \
-             --strategy rotation, or --lanes 1"
-                .into(),
-        ));
-    }
-    Ok(())
-}
 
 /// The number of rows of Σ x xᵀ that are accumulated together.
 const TILE_ROWS: usize = 4;
