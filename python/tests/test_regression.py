@@ -6,6 +6,7 @@ import dunlin
 import numpy as np
 import pytest
 from scipy import sparse
+from sklearn.datasets import load_diabetes
 from sklearn.linear_model import Lasso, LassoCV, LinearRegression, Ridge, RidgeCV
 from sklearn.model_selection import LeaveOneOut, cross_val_predict
 from sklearn.preprocessing import StandardScaler
@@ -54,6 +55,14 @@ def test_the_reported_error_is_that_of_held_out_rows(columns):
     metrics = dunlin.train("lasso", (X, y), set={"l1_ratio": 0, "standardise": False}).metrics
     held_out = cross_val_predict(Ridge(4 * metrics["lambda"]), X, y, cv=LeaveOneOut())  # Five folds of one row.
     assert metrics["cv_rmse"] == pytest.approx(rmse(held_out, y), rel=0.01)
+
+
+@pytest.mark.parametrize(("row", "weight"), [(77, 100), (5, 1e4), (0, 1e6)])
+def test_one_heavy_row_does_not_choose_the_penalty(row, weight):
+    X, y = load_diabetes(return_X_y=True)
+    weights = np.where(np.arange(len(y)) == row, weight, 1)
+    model = dunlin.train("lasso", (X, y, weights), set={"standardise": False})
+    assert rmse(model.predict(X), y) < 1.02 * rmse(LassoCV().fit(X, y, weights).predict(X), y)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 /// The number of cross-validation folds.
 pub(super) const FOLDS: usize = 5;
+/// The share of the total weight below which a fold counts as empty, because its weight may be a rounding error.
+const MIN_FOLD_SHARE: f64 = 1e-12;
 /// The ratio of consecutive λs. The error of ridge regression changes more slowly with λ.
 const LASSO_RATIO: f64 = 0.75;
 const RIDGE_RATIO: f64 = 0.6;
@@ -334,10 +336,21 @@ impl Search {
         self.fits.iter_mut().for_each(Fit::start);
     }
 
+    /// Returns the mean of the folds' mean squared errors, as scikit-learn does. Pooling their rows instead would let a
+    /// single heavy row choose λ.
+    fn held_out_error(&self) -> f64 {
+        let total_weight = self.fits[0].total_weight;
+        let fold_error = |fit: &Fit| {
+            let weight = total_weight - fit.total_weight;
+            (weight > MIN_FOLD_SHARE * total_weight).then(|| fit.held_out_squared_error / weight)
+        };
+        let errors: Vec<f64> = self.fits[1..].iter().filter_map(fold_error).collect();
+        errors.iter().sum::<f64>() / errors.len().max(1) as f64
+    }
+
     /// Scores the current λ and moves on to the next λ, the next scaling or the final fit.
     fn finish_lambda(&mut self, problem: &Problem, solution: &Totals) {
-        let error = self.fits[1..].iter().map(|fit| fit.held_out_squared_error).sum::<f64>()
-            / self.fits[0].total_weight;
+        let error = self.held_out_error();
         let is_first = self.scaling == 0 && self.min_error == f64::MAX;
         if is_first || error < self.best.held_out_error {
             self.save_best(error);
