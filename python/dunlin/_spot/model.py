@@ -102,6 +102,9 @@ class Model:
         self.running_attributes: set[str] = set()
         #: Whether every forward pass updates a parameter, such as a moving average. The startup checks set this.
         self.has_running_parameters = False
+        #: The names in `optimizer.state[parameter]` that belong to the optimizer and not to the script. The startup
+        #: checks and the leader's updates add to them.
+        self.optimizer_entries: set[str] = set()
         #: If set, all micro-batches of step 0 use the random streams of this step and lane.
         self.shared_streams: tuple[int, int] | None = None
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.

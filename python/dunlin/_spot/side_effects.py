@@ -27,12 +27,14 @@ from .optimizers import changed_names, plain_values, schedule_parts
 from .reachable_state import ReachableState, changed_paths, sampled_values
 from .step_hooks import Guard, StepHooks, is_from_script
 from .unavailable import Unavailable
-from .watchers import join
 
 #: The size up to which the containers that a schedule can reach are watched.
 _MAX_SCHEDULE_ITEMS = 1 << 10
 #: How far ahead of the current step a schedule is compared.
 _SCHEDULE_OFFSETS = (0, *(1 << power for power in range(20)))
+
+#: For each path in an optimizer's state: its name if it is an entry of a parameter, and a summary of its value.
+StateSummaries = dict[str, tuple[str | None, object]]
 
 
 def numeric_attributes(model: Model) -> dict[str, Any]:
@@ -61,7 +63,7 @@ class SideEffectGuard:
         #: The paths whose changes have had no effect so far.
         self._harmless: set[str] = set()
         self._step_hooks: StepHooks | None = None
-        #: The paths in `_settings` and `_state` that the script has added. It may change them.
+        #: The paths in `_settings` that the script has added. It may change them.
         self._own_entries: set[str] = set()
 
     @contextmanager
@@ -114,10 +116,10 @@ class SideEffectGuard:
     def _keeping_optimizer(self, culprit: str, optimizer: Optimizer, is_hook: bool) -> Iterator[None]:
         """Raises `ValueError` if the parameters, the settings or the state of an optimizer change.
 
-        The script may keep its own entries in a parameter's state, so a change there fails only when a step reads it.
+        If the leader has a copy, the script may keep its own entries in the state of a parameter.
         """
-        members, settings, state = _members(optimizer), _settings(optimizer), _state(optimizer)
-        entries = _state_entries(optimizer)
+        has_state = cast(StepHooks, self._step_hooks).has_state
+        members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
         attributes = plain_values(vars(optimizer)) if is_from_script(type(optimizer)) and not is_hook else {}
         yield
         if _members(optimizer) != members:
@@ -125,19 +127,19 @@ class SideEffectGuard:
                 f"{culprit} changed the parameter groups of the optimizer, which would have no effect; include all "
                 "groups from the start, with a scheduler that keeps a rate at 0, or train each phase in a separate run"
             )
-        per_layer = "but each layer has its own optimizer; train each phase in a separate run"
-        for old, new, consequence in [
-            (settings, _settings(optimizer), "which would have no effect; pass schedule= instead"),
-            (state, _state(optimizer), per_layer),
-        ]:
-            for name in (name for name in changed_paths(old, new) if name in old and name not in self._own_entries):
-                raise ValueError(f"{culprit} changed {name} of the optimizer, {consequence}")
-            self._own_entries |= new.keys() - old.keys()
-        current, hooks = _state_entries(optimizer), cast(StepHooks, self._step_hooks)
-        for path, parameter in _state_paths(optimizer):
-            for name in changed_paths(entries.get(path, {}), current.get(path, {})):
-                error = f"{culprit} changed {path}[{name!r}] of the optimizer, {per_layer}"
-                hooks.forbid_reading(parameter, name, error)
+        for path in changed_paths(settings, _settings(optimizer)):
+            if path in settings and path not in self._own_entries:
+                raise ValueError(
+                    f"{culprit} changed {path} of the optimizer, which would have no effect; pass schedule= instead"
+                )
+            self._own_entries.add(path)
+        for path, name in changed_entries(state, state_summaries(optimizer, has_state)).items():
+            if name is None or name in self._model.optimizer_entries:
+                raise ValueError(
+                    f"{culprit} changed {path} of the optimizer, but each layer has its own optimizer; train each "
+                    "phase in a separate run. To keep other values, use new names in optimizer.state[parameter]"
+                    + ("" if has_state else ", and pass leader_copy=True")
+                )
         if attribute := _first_change(attributes, plain_values(vars(optimizer))):  # it may be only for logging
             warnings.warn(f"{culprit} changed optimizer.{attribute}, which has no effect on training", stacklevel=1)
 
@@ -275,27 +277,26 @@ def _settings(optimizer: Optimizer) -> dict[str, Any]:
     }
 
 
-def _state_paths(optimizer: Optimizer) -> Iterator[tuple[str, Tensor]]:
-    for index, group in enumerate(optimizer.param_groups):
-        for position, parameter in enumerate(group["params"]):
-            yield f"state[param_groups[{index}]['params'][{position}]]", parameter
-
-
-def _state(optimizer: Optimizer) -> dict[str, Any]:
-    """Describes each item of the state, except for the values that `_state_entries` covers."""
-    paths = {parameter: path for path, parameter in _state_paths(optimizer)}
-    return {
-        paths.get(key) or join("state", key): None if key in paths and isinstance(value, dict) else _summary(value)
-        for key, value in optimizer.state.items()
+def state_summaries(optimizer: Optimizer, by_entry: bool = True) -> StateSummaries:
+    """Describes the state of an optimizer. Unless it does so `by_entry`, the state of a parameter is one value."""
+    paths = {
+        parameter: f"state[param_groups[{index}]['params'][{position}]]"
+        for index, group in enumerate(optimizer.param_groups)
+        for position, parameter in enumerate(group["params"])
     }
+    summaries: StateSummaries = {}
+    for key, value in optimizer.state.items():
+        path = paths.get(key) or (f"state[tensor #{id(key):x}]" if isinstance(key, Tensor) else f"state[{key!r}]")
+        if by_entry and isinstance(key, Tensor) and isinstance(value, dict):
+            summaries |= {f"{path}[{name!r}]": (name, _summary(entry)) for name, entry in value.items()}
+        elif key in paths or not isinstance(value, dict) or value:  # reading a missing key adds an empty dictionary
+            summaries[path] = None, _summary(value)
+    return summaries
 
 
-def _state_entries(optimizer: Optimizer) -> dict[str, dict[str, Any]]:
-    return {
-        path: {name: _summary(value) for name, value in entries.items()}
-        for path, parameter in _state_paths(optimizer)
-        if isinstance(entries := optimizer.state.get(parameter), dict)
-    }
+def changed_entries(old: StateSummaries, new: StateSummaries) -> dict[str, str | None]:
+    """Returns the name for each path that was added, changed or removed."""
+    return {path: (new.get(path) or old[path])[0] for path in changed_paths(old, new)}
 
 
 def _summary(value: object) -> object:

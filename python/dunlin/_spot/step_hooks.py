@@ -6,7 +6,7 @@ optimizer factory registers belong to each layer's optimizer, and run wherever a
 
 import warnings
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from importlib import import_module
 from types import SimpleNamespace
@@ -78,28 +78,10 @@ class _RemoteState(dict[str, Any]):
         raise KeyError(f"{name}: only workers have the optimizer's state; pass leader_copy=True to read it")
 
 
-class _GuardedState(MutableMapping[str, Any]):
-    """A view of the optimizer state of a parameter. Reading an entry that has a message in `errors` fails."""
-
-    def __init__(self, entries: dict[str, Any], errors: dict[str, str]) -> None:
-        self.entries, self._errors = entries, errors
-
-    def __getitem__(self, name: str) -> Any:
-        if name in self._errors:
-            raise ValueError(self._errors[name])
-        return self.entries[name]
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        self.entries[name] = value
-
-    def __delitem__(self, name: str) -> None:
-        del self.entries[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.entries)
-
-    def __len__(self) -> int:
-        return len(self.entries)
+def _entry_ids(parts: list[Optimizer]) -> set[tuple[int, str, int]]:
+    """Identifies the parameter, the name and the value of each entry in the state, without keeping the value alive."""
+    states = [(key, entries) for part in parts for key, entries in part.state.items() if isinstance(entries, dict)]
+    return {(id(key), name, id(value)) for key, entries in states for name, value in entries.items()}
 
 
 class StepHooks:
@@ -118,18 +100,12 @@ class StepHooks:
         self._next_step = 0
         #: The optimizers of the layers in the latest update. A leader without a copy has none.
         self._parts: list[Optimizer] = []
-        #: The error for each entry of a parameter's state that an update must not read.
-        self._forbidden = defaultdict[Tensor, dict[str, str]](dict)
         self._guard = make_guard(self)
 
-    def forbid_reading(self, parameter: Tensor, name: str, error: str) -> None:
-        """Makes an update fail if it reads an entry of the state that the script has changed.
-
-        Only that shows whether the entry belongs to the optimizer, because a checkpoint restores the script's too.
-        """
-        if not self._parts:
-            raise ValueError(f"{error}. To keep other entries in its state, pass leader_copy=True")
-        self._forbidden[parameter][name] = error
+    @property
+    def has_state(self) -> bool:
+        """Whether this process has the optimizer's state."""
+        return bool(self._parts)
 
     @contextmanager
     def around_update(self, step: int, parts: list[Optimizer]) -> Iterator[None]:
@@ -145,22 +121,10 @@ class StepHooks:
         self._run(pre, step, is_before=True)
         if pre:  # a pre-hook may register or remove post-hooks
             _, post = script_hooks(self._given)
-        with self._guarding_state():
-            yield
+        before = _entry_ids(parts)
+        yield
+        self._model.optimizer_entries.update(name for _, name, _ in _entry_ids(parts) - before)
         self._run(post, step, is_before=False)
-
-    @contextmanager
-    def _guarding_state(self) -> Iterator[None]:
-        states: list[dict[Tensor, Any]] = [part.state for part in self._parts if self._forbidden]
-        guarded = [(state, parameter) for state in states for parameter in state if parameter in self._forbidden]
-        for state, parameter in guarded:
-            state[parameter] = _GuardedState(state[parameter], self._forbidden[parameter])
-        try:
-            yield
-        finally:
-            for state, parameter in guarded:
-                if isinstance(view := state.get(parameter), _GuardedState):
-                    state[parameter] = view.entries
 
     def _run(self, hooks: list[Hook], step: int, is_before: bool) -> None:
         if not hooks or not self._parts:

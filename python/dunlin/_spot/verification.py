@@ -16,8 +16,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from inspect import isfunction, unwrap
 from itertools import accumulate, cycle, islice, pairwise
 from math import hypot, isfinite, sqrt
+from types import CodeType
 from typing import Any, cast
 
 import numpy as np
@@ -41,6 +43,7 @@ from .normalization import LaneLoss, UnalignedTerms, step_magnitude
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
+from .side_effects import changed_entries, state_summaries
 from .step_hooks import describe_custom_code
 from .step_loss import can_check
 from .ties import trainable
@@ -149,6 +152,10 @@ def verify(
             )
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
+    if findings.skip_reasons and not model.optimizer_entries:  # the optimizer may have taken no step
+        with suppress(Exception):
+            gradients: Any = [list(map(torch.ones_like, trainable(layer))) for layer in model.layers]
+            _update(model, _Step(0, gradients, []), [[scale] for scale in _UPDATE_SCALES], is_per_layer=False)
     if lanes > 1 and not findings.differences:
         findings.coverage = Coverage()  # one micro-batch has shown nothing about how several are combined
         _compare_micro_batches(model, micro_batch, lanes, exact, activation_mib, findings)
@@ -661,21 +668,42 @@ def _update(
         model.reseed(seed, OPTIMIZER_STREAM, 0)
         indices = list(filter(model.optimized, range(len(model))))
         optimizers = [_LayerOptimizer(model, index) for index in (indices if is_per_layer else [None])]
-        for position, factors in enumerate(scales):
-            for index, (layer, gradients) in enumerate(zip(model.layers, step.gradients, strict=True)):
-                scale = factors[bisect_left(indices, index) % len(factors)]
-                for parameter, gradient in zip(trainable(layer), gradients, strict=True):
-                    parameter.grad = None if gradient is None else gradient * scale
-            for optimizer in optimizers:
-                if is_moved and position == len(scales) // 2:
-                    optimizer.move()
-                optimizer.step()
+        with nullcontext() if is_per_layer else _recording_entries(model, optimizers[0].optimizer):
+            for position, factors in enumerate(scales):
+                for index, (layer, gradients) in enumerate(zip(model.layers, step.gradients, strict=True)):
+                    scale = factors[bisect_left(indices, index) % len(factors)]
+                    for parameter, gradient in zip(trainable(layer), gradients, strict=True):
+                        parameter.grad = None if gradient is None else gradient * scale
+                for optimizer in optimizers:
+                    if is_moved and position == len(scales) // 2:
+                        optimizer.move()
+                    optimizer.step()
         variables = [optimizer.variables() for optimizer in optimizers]
         swaps_weights = not is_per_layer and _swaps_weights(optimizers[0].optimizer)
         for optimizer in optimizers:
             optimizer.reset()
         changes = [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
         return _Update(changes, variables, swaps_weights)
+
+
+@contextmanager
+def _recording_entries(model: Model, optimizer: Optimizer) -> Iterator[None]:
+    """Adds the entries of the state that a new optimizer has created, or writes within the context, to `model`."""
+    initial = state_summaries(optimizer)
+    # The script may have added initial entries too, so only those count that the optimizer's methods mention.
+    methods = [unwrap(it) for kind in type(optimizer).__mro__ for it in vars(kind).values() if isfunction(it)]
+    mentioned = _strings(tuple(method.__code__ for method in methods if isfunction(method)))
+    model.optimizer_entries.update(name for name, _ in initial.values() if name in mentioned)
+    yield
+    model.optimizer_entries.update(filter(None, changed_entries(initial, state_summaries(optimizer)).values()))
+
+
+def _strings(constant: object) -> set[str]:
+    """Returns the string literals and the keywords of calls in code objects."""
+    parts = constant.co_consts if isinstance(constant, CodeType) else constant
+    if isinstance(parts, tuple):
+        return set[str]().union(*map(_strings, parts))
+    return {constant} if isinstance(constant, str) else set()
 
 
 def _swaps_weights(optimizer: Any) -> bool:

@@ -165,11 +165,23 @@ def test_a_buffer_that_looks_edited_is_restored_with_a_warning(make, tmp_path):
     torch.testing.assert_close(losses, classifier(Scale(make(2))).train_plain())
 
 
-@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.SGD])
+class CopyingSgd(torch.optim.SGD):
+    """SGD that reads all entries of its state, and replaces the dictionaries."""
+
+    def step(self):
+        """Updates the parameters."""
+        self.state.update({weight: entries.copy() | dict(entries.items()) for weight, entries in self.state.items()})
+        for weight in self.param_groups[0]["params"]:
+            weight.data.sub_(0.1 * weight.grad)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.SGD, CopyingSgd])
 def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume(kind, tmp_path):
     def make(averages):
         program = classifier(micro_batches=1)
         optimizer, weight = kind(program.model.parameters(), lr=0.1), program.model[0].weight
+        if kind is not torch.optim.Adam:  # it initializes only an empty state
+            optimizer.state[weight]["calls"] = 10
 
         def average(*_):
             state = optimizer.state[weight]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot import building
+from dunlin._spot import building, verification
 from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
@@ -61,7 +61,7 @@ def test_a_callback_that_changes_the_optimizer_is_an_error(message, change):
 
 
 class Anchored(torch.optim.Optimizer):
-    """SGD with state that it never writes, may lack, or keeps for all parameters."""
+    """SGD with state that it never writes, creates late, or keeps for all parameters."""
 
     def __init__(self, parameters):
         super().__init__(parameters, {"lr": 0.1})
@@ -73,7 +73,9 @@ class Anchored(torch.optim.Optimizer):
         """Updates the parameters, and pulls them toward their initial values in every second step."""
         count = self.state["count"] = self.state.get("count", 0) + 1
         for weight in self.param_groups[0]["params"]:
-            weight.sub_(0.1 * self.state[weight].get("scale", 1) * weight.grad)
+            weight.sub_(0.1 * weight.grad)
+            if count == 6:
+                self.state[weight]["late"] = torch.ones(())
             if count % 2 == 0:
                 weight.lerp_(self.state[weight]["anchor"], 0.5)
 
@@ -83,19 +85,34 @@ STATE_CHANGES = {
     "mu": (torch.optim.ASGD, lambda state, weight: state[weight].pop("mu")),
     "step_size": (torch.optim.Rprop, lambda state, weight: state[weight].update(step_size=torch.ones(8, 6))),
     "anchor": (Anchored, lambda state, weight: state[weight]["anchor"].zero_()),
-    "scale": (Anchored, lambda state, weight: state[weight].update(scale=0.5)),
+    "late": (Anchored, lambda state, weight: state[weight].get("late", torch.ones(())).zero_()),
+    "sum": (torch.optim.Adagrad, lambda state, weight: state[weight]["sum"].zero_()),
     "count": (Anchored, lambda state, _: state.update(count=0)),
 }
 
 
+@pytest.mark.filterwarnings("ignore:lost the step")
 @pytest.mark.parametrize("name", STATE_CHANGES)
 def test_changing_any_state_that_the_optimizer_uses_is_an_error_after_a_resume(name, tmp_path):
     kind, change = STATE_CHANGES[name]
-    program = classifier(micro_batches=1)
+    program, expected = (classifier(micro_batches=1, global_batch=5, optimizer=kind) for _ in range(2))
     optimizer, weight = kind(program.model.parameters()), program.model[0].weight
-    program.train(optimizer=optimizer, out=tmp_path, steps=1)
+    options = {"optimizer": optimizer, "out": tmp_path, "save_every": 1e-4}
+    program.train(**options, steps=1)
     with pytest.raises(ValueError, match=rf"a callback changed state.*\b{name}\b.* of the optimizer"):
-        program.train(optimizer=optimizer, out=tmp_path, callbacks=[lambda _: change(optimizer.state, weight)])
+        program.train(**options, callbacks=[lambda _: change(optimizer.state, weight) is ...])
+    program.train(**options)
+    expected.train_plain()
+    torch.testing.assert_close(program.model.state_dict(), expected.model.state_dict())
+
+
+def test_the_entries_of_the_optimizer_are_known_if_the_startup_comparison_fails(tmp_path, monkeypatch):
+    program = classifier(micro_batches=1)
+    optimizer, weight = torch.optim.Adam(program.model.parameters()), program.model[0].weight
+    program.train(optimizer=optimizer, out=tmp_path, steps=1)
+    monkeypatch.setattr(verification, "_plain_step", None)
+    with pytest.warns(UserWarning, match="could not compare"), pytest.raises(ValueError, match="'exp_avg'"):
+        program.train(optimizer=optimizer, out=tmp_path, callbacks=[lambda _: optimizer.state[weight].pop("exp_avg")])
 
 
 @pytest.mark.parametrize("change", [lambda state, _: state.clear(), STATE_CHANGES["acc_delta"][1]])
