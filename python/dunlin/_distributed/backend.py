@@ -42,7 +42,8 @@ _LOG = logging.getLogger("dunlin")
 #: first. `merge_and_unload` may replace other layers before it calls the `merge` of a layer. The function
 #: `convert_to_lora` calls `supports_lora_conversion` before it reads any weight.
 _MERGE_METHODS = re.compile("merge|merge_and_unload|add_weighted_adapter|supports_lora_conversion")
-#: The methods that return such weights, such as `get_delta_weight`. A loss may use their results too.
+#: The methods that return such weights, such as `get_delta_weight`. They request no average, because a script may
+#: call them in every step, for a penalty or a log.
 _DELTA_METHODS = re.compile(r"get_\w*(delta|merged)\w*")
 
 

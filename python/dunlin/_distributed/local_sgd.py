@@ -49,8 +49,10 @@ class LocalSgd:
         self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
-        #: The optimizer steps after which a pass last prevented an average that this rank needed.
+        #: The optimizer steps after which another rank's pass last prevented an average that this rank had requested.
         self._refused_at: int | None = None
+        #: The optimizer steps after which the script last computed a weight from a replica that differed from others.
+        self._derived_at: int | None = None
         #: The checksums of the frozen parameters at the latest requested average. Later changes are the script's own.
         self._frozen_checksums: dict[str, int] = {}
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -196,11 +198,10 @@ class LocalSgd:
             self.request_average(module)
 
     def before_derived_weight(self, module: nn.Module) -> None:
-        """Request an average before a weight is computed from `module`, unless it may be for the current loss."""
-        if not (torch.is_grad_enabled() and self._needs_weights()):
-            self.request_average(module)
-        elif self._steps >= self._next_request:
-            self._refused_at = self._steps
+        """Record that a weight is computed from `module`, which gives a warning if no step follows."""
+        is_local = self._identical_at != self._steps and self._model_steps % self._interval
+        if is_local and self._derived_at != self._steps and self._overlaps(module):
+            self._derived_at = self._steps
 
     def request_average(self, module: nn.Module) -> None:
         """Make the replicas identical if `module` overlaps a model and all ranks are at the same step."""
@@ -225,8 +226,15 @@ class LocalSgd:
         if self._refused_at == self._steps and self._model_steps % self._interval:
             self._job.group.warn_once(
                 "refused",
-                f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because a "
+                f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because another "
                 "rank awaited a backward pass. Compute outputs that need none under torch.no_grad()",
+            )
+        elif self._derived_at == self._steps:
+            self._job.group.warn_once(
+                "derived",
+                "the script computed an adapter's weight, as with get_delta_weight(), before the last average of the "
+                f"replicas, so the result has only the values of rank {self._job.group.rank}. To compute it from the "
+                "averaged model, first call model.eval()",
             )
         self._make_identical()
         self._warn_about_differences()

@@ -1333,6 +1333,7 @@ def derive_weight(way):
     train(DistributedDataParallel(model), sgd(model), map(batch, range(6)))
     trained, delta = [tensor.detach().clone() for tensor in model.parameters() if tensor.requires_grad], None
     if launcher_rank() == 0 and way.startswith("get_"):
+        model.eval()
         delta = getattr(inner[0], way)("default").detach()
     elif launcher_rank() == 0:
         first, second = peft.convert_to_lora(model, rank=2)[1].values()
@@ -1341,8 +1342,8 @@ def derive_weight(way):
     return trained, delta
 
 
-def test_a_delta_weight_and_a_conversion_to_lora_are_computed_from_the_average():
-    ways = "get_delta_weight", "get_additive_delta", "lora", "miss"  # The conversion of MiSS computes no delta.
+def test_a_conversion_to_lora_and_a_delta_weight_after_eval_are_computed_from_the_average():
+    ways = "get_delta_weight", "lora", "miss"  # The conversion of MiSS computes no delta.
     results = launch(in_successive_groups, Settings("local:4"), *(partial(derive_weight, way) for way in ways))
     for way, (first, delta), (second, _) in zip(ways, *results, strict=True):
         assert not torch.allclose(first[-1], second[-1]), way
@@ -1351,26 +1352,30 @@ def test_a_delta_weight_and_a_conversion_to_lora_are_computed_from_the_average()
         torch.testing.assert_close(delta, expected, msg=lambda message, way=way: f"{way}: {message}")
 
 
-def penalize_delta_weight(awaits_backward):
+def use_delta_weight(steps, evaluates):
     """Train with a delta weight in the forward pass and in the loss, and return the warnings about a later one."""
     peft = importlib.import_module("peft")
     model = peft.get_peft_model(inner := mlp(), peft.LoHaConfig(r=2, target_modules=["0"]))
     ddp, optimizer = DistributedDataParallel(model), sgd(model)
-    with patch.object(Averaging, "average", side_effect=AssertionError("training has requested an average")):
-        for points, labels, _ in map(batch, range(3)):
-            (cross_entropy(ddp(points), labels) + inner[0].get_delta_weight("default").square().sum()).backward()
+    with patch.object(local_sgd.LocalSgd, "request_average", side_effect=AssertionError("training has averaged")):
+        for points, labels, _ in map(batch, range(steps)):
+            penalty = inner[0].get_delta_weight("default").square().sum()
+            (cross_entropy(ddp(points), labels) + penalty).backward()
             optimizer.step()
-    _output = ddp(points) if awaits_backward else None
+        with torch.no_grad():
+            ddp(points)
+    if evaluates:
+        model.eval()
     inner[0].get_delta_weight("default")
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         dist.destroy_process_group()
-    return ["its own replica after the last step" in str(warning.message) for warning in caught]
+    return ["get_delta_weight(), before the last average" in str(warning.message) for warning in caught]
 
 
-def test_a_delta_weight_in_a_pass_averages_nothing():
-    scripts = (partial(penalize_delta_weight, awaits_backward) for awaits_backward in (False, True))
-    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[[], [True]]] * 2
+def test_a_delta_weight_averages_nothing_and_is_a_warning_if_it_misses_the_last_average():
+    scripts = (partial(use_delta_weight, *case) for case in [(3, False), (3, True), (4, False)])
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[[True], [], []]] * 2
 
 
 def load_through(owner):
