@@ -760,8 +760,10 @@ def _find_shared_changes(model: Model, given: object, reference: _Reference) -> 
     attributes: dict[str, Any] = {}
     with model.dry_run(changes_weights=True):
         for index, code in custom.items():
+            find_changes = partial(_shared_changes, model, index, reference.step.gradients[index], ReachableState())
             stepped = _LayerOptimizer(model, index)
-            if changed := _shared_changes(model, index, stepped, reference.step.gradients[index]):
+            # A path that only the second step reaches looks new. In a repetition, both snapshots include it.
+            if find_changes(stepped) and (changed := find_changes(_LayerOptimizer(model, index))):
                 if code == "a step hook":
                     return [
                         f"{code} changes {changed[0]}, but the function `optimizer` registers it for every layer, in "
@@ -788,7 +790,9 @@ def _find_shared_changes(model: Model, given: object, reference: _Reference) -> 
     return []
 
 
-def _shared_changes(model: Model, index: int, stepped: _LayerOptimizer, gradients: list[Tensor | None]) -> list[str]:
+def _shared_changes(
+    model: Model, index: int, gradients: list[Tensor | None], reachable: ReachableState, stepped: _LayerOptimizer
+) -> list[str]:
     """Takes steps with the optimizer of a layer, and returns the changed paths that a second optimizer can reach."""
     layer, other = model.layers[index], model.make_optimizer(index)
     roots: list[tuple[str, object]] = [(type(other).__qualname__, type(other))]
@@ -797,7 +801,7 @@ def _shared_changes(model: Model, index: int, stepped: _LayerOptimizer, gradient
         roots.append((f"optimizer.{name}", getattr(other, name, None)))
     # `_compare_updates` covers the trainable parameters.
     ignored = {*tensors(model.parameters), *layer.parameters(), *layer.buffers()}
-    reachable, snapshots = ReachableState(), []
+    snapshots = []
     for scale in (1.0, 0.5):  # the first step shows which code runs
         for parameter, gradient in zip(model.parameters[index], gradients, strict=True):
             parameter.grad = None if gradient is None else gradient * scale

@@ -2,6 +2,7 @@
 
 import copy
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -438,7 +439,13 @@ class Extended(torch.optim.SGD):
         self.extension(self)
 
 
+def count_second_step():
+    SECOND_STEPS.append(1)
+
+
+SECOND_STEPS = []
 SHARED_CHANGES = {
+    "SECOND_STEPS": lambda optimizer: optimizer.count == 2 and count_second_step(),
     "PENALTY": lambda _: globals().update(PENALTY=PENALTY + 0.1),
     "Extended.total": lambda _: setattr(Extended, "total", Extended.total + 1),
     "optimizer.history": lambda optimizer: optimizer.history.append(1),
@@ -467,6 +474,15 @@ def test_a_step_method_may_change_its_own_parameters_and_attributes():
         optimizer.history.append(clamp(optimizer))
 
     assert_matches_plain(lambda: classifier(optimizer=lambda parameters: Extended(parameters, extension)))
+
+
+def test_a_step_method_may_read_a_global_variable_only_after_its_first_step():
+    def decay(optimizer):
+        for weight in optimizer.param_groups[0]["params"]:
+            weight.data.mul_(1 - 0.1 / np.sqrt(optimizer.count))
+
+    extended = partial(Extended, extension=lambda optimizer: optimizer.count > 1 and decay(optimizer))
+    assert_matches_plain(lambda: classifier(optimizer=extended))
 
 
 def test_a_callback_that_changes_an_attribute_of_the_optimizer_is_a_warning():
