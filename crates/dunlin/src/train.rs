@@ -73,7 +73,7 @@ use crate::run::Run;
 use crate::run::event::Outcome;
 use crate::util::channel::CONTROL;
 use crate::{Result, checkpoint};
-use dunlin_comm::{Cluster, Comm, Message};
+use dunlin_comm::{Buffer, Cluster, Comm, Message};
 use recovery_state::PreservedLanes;
 use state::TrainingState;
 use std::time::Duration;
@@ -183,7 +183,7 @@ pub(crate) fn train_model(
     let outcome = Worker::new(state).run(recovery_plan, checkpoint);
     if comm.rank() == 0 {
         for server in run.workers..comm.size() {
-            comm.send(server, CONTROL, Message::default())?;
+            comm.send(server, CONTROL, Message::new(&None::<u64>, Buffer::new()))?;
         }
     }
     outcome

@@ -11,7 +11,7 @@ use crate::util::channel::CONTROL;
 use dunlin_comm::{Comm, Message};
 use std::time::Duration;
 
-/// Receives the starting clock from rank 0, then serves requests until the run ends.
+/// Receives the starting clock from rank 0, then serves requests until it sends `None` to end the run.
 pub(super) fn serve(
     algorithm: &dyn DynAlgorithm,
     run: &Run,
@@ -22,7 +22,9 @@ pub(super) fn serve(
     if algorithm.sharded().is_some() {
         return wait_for_end(comm);
     }
-    let clock: u64 = comm.recv(CONTROL, Some(0), "the start of the run")?.head()?;
+    let Some(clock) = comm.recv(CONTROL, Some(0), "the start of the run")?.head::<Option<u64>>()? else {
+        return Ok(Outcome::default()); // Rank 0 has rejected the run, and reports why.
+    };
     let mut params = make_tables(algorithm, run, 0..0);
     if let Some((checkpoint, _)) = checkpoint.filter(|(checkpoint, _)| !checkpoint.is_start()) {
         checkpoint.load_tables(&mut params, |_| true)?;

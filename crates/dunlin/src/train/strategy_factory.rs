@@ -100,7 +100,7 @@ fn make_parameter_server(state: &mut TrainingState, clock: u64) -> Result<Parame
     let run = state.run;
     let servers = if state.comm.rank() == 0 { run.workers..state.comm.size() } else { 0..0 };
     for server in servers.clone() {
-        state.comm.send(server, CONTROL, Message::new(&clock, Buffer::new()))?;
+        state.comm.send(server, CONTROL, Message::new(&Some(clock), Buffer::new()))?;
     }
     for server in servers {
         state.comm.recv(CONTROL, Some(server), "a server to start")?;
