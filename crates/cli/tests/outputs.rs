@@ -38,6 +38,11 @@ fn every_model_loads_after_training_under_any_strategy() {
             let train = format!("train {name} --train {data} --strategy {strategy} --lanes 2 --epochs 1");
             dunlin(&dir, &format!("{train} --quiet --out {out}")).assert_exit(0);
             dunlin(&dir, &format!("eval {out} {data}")).assert_exit(0);
+            let files = std::fs::read_dir(dir.path(&out)).unwrap().map(|entry| entry.unwrap().file_name());
+            let mut exports = files
+                .flat_map(|file| file.into_string())
+                .filter(|file| file.ends_with(".tsv") || file.ends_with(".txt"));
+            assert_eq!(exports.find(|file| !model.exports.contains(&file.as_str())), None, "{out}");
         }
     }
 }

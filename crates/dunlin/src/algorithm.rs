@@ -314,6 +314,9 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// Static metadata of the model.
     #[doc(alias = "metadata")]
     const ABOUT: &'static ModelInfo;
+    /// The names of the files that [`Algorithm::readable`] may write. Those of an earlier model are removed when a resumed run
+    /// saves its own.
+    const EXPORTS: &'static [&'static str] = &[];
     /// The user-facing settings.
     type Config: Settings;
     /// Per-block state, such as assignments or dual variables. It moves with the block and is checkpointed.

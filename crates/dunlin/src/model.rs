@@ -63,6 +63,8 @@ pub struct Model {
     /// The model's static metadata.
     #[doc(alias = "metadata")]
     pub details: &'static ModelInfo,
+    /// The names of the human-readable files that the model may save.
+    pub exports: &'static [&'static str],
     /// Returns all settings with their defaults.
     pub defaults: fn() -> Value,
     /// Returns the defaults of [`Algorithm::Config`], which lack the settings that were added after its release.
@@ -111,6 +113,7 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
         interleaves_passes: A::ABOUT.interleaves_passes,
         diverged_advice: A::ABOUT.diverged_advice,
         details: A::ABOUT,
+        exports: A::EXPORTS,
         defaults: || serde_json::to_value(S::default()).unwrap_or_default(),
         config_defaults: || serde_json::to_value(A::Config::default()).unwrap_or_default(),
         check: |value| {

@@ -450,6 +450,7 @@ fn log_determinant(matrix: &mut [f64], size: usize) -> f64 {
 
 impl Algorithm for Dml {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["map.tsv", "metric.tsv"];
     type Config = Config;
     type Local = Pairs;
 

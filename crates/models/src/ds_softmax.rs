@@ -378,6 +378,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
 
 impl Algorithm for DsSoftmax {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["weights.tsv"];
     type Config = Config;
     type Local = Local;
 

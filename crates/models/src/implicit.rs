@@ -399,6 +399,7 @@ impl Build<Implicit> for Options {
 
 impl Algorithm for Implicit {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["users.tsv", "items.tsv"];
     type Config = Config;
     type Local = BlockCounts;
 

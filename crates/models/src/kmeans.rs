@@ -404,6 +404,7 @@ impl Build<Kmeans> for Options {
 
 impl Algorithm for Kmeans {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["centres.tsv"];
     type Config = Config;
     type Local = RowState;
 

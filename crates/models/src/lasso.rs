@@ -172,8 +172,8 @@ impl Lasso {
             Solver::Auto => Solver::Proximal,
             Solver::WorkingSet if !is_synchronous => {
                 return reject(&format!(
-                    "solver = workingset needs synchronous sums, which --strategy {strategy_name} does not \
-                     provide; use solver = proximal or auto"
+                    "solver = workingset needs --strategy allreduce or scheduled; under {strategy_name}, use \
+                     solver = proximal or auto"
                 ));
             }
             Solver::Proximal if strategy == StrategyKind::Scheduled => {
@@ -320,6 +320,7 @@ impl Settings for Config {
 
 impl Algorithm for Lasso {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["coefficients.tsv", "path.tsv"];
     type Config = Config;
     type Local = Local;
 

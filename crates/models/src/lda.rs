@@ -164,6 +164,7 @@ impl Settings for Config {
 
 impl Algorithm for Lda {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["topics.txt"];
     type Config = Config;
     type Local = Assignments;
 

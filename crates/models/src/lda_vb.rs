@@ -252,6 +252,7 @@ impl Build<LdaVb> for Options {
 
 impl Algorithm for LdaVb {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["topics.txt"];
     type Config = Config;
     type Local = BlockState;
 

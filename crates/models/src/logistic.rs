@@ -367,6 +367,7 @@ impl Build<Logistic> for ExtendedConfig<Config> {
 
 impl Algorithm for Logistic {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["weights.tsv"];
     type Config = Config;
     type Local = Local;
 

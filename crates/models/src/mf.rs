@@ -273,6 +273,7 @@ impl Build<Mf> for Options {
 
 impl Algorithm for Mf {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["users.tsv", "items.tsv"];
     type Config = Config;
     type Local = AlsState;
 

@@ -465,6 +465,7 @@ impl Build<Nmf> for Options {
 
 impl Algorithm for Nmf {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["components.tsv"];
     type Config = Config;
     type Local = Weights;
 

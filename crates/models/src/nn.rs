@@ -219,6 +219,7 @@ impl<A: Architecture> Network<A> {
 
 impl<A: Architecture> Algorithm for Network<A> {
     const ABOUT: &'static ModelInfo = A::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["layers.txt"];
     type Config = A::Config;
     type Local = BlockEpoch;
 

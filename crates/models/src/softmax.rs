@@ -299,6 +299,7 @@ impl Build<Softmax> for ExtendedConfig<Config> {
 
 impl Algorithm for Softmax {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["weights.tsv"];
     type Config = Config;
     type Local = Duals;
 

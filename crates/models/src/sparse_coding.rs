@@ -258,6 +258,7 @@ impl Settings for Config {
 
 impl Algorithm for SparseCoding {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["atoms.tsv"];
     type Config = Config;
     type Local = ();
 

@@ -257,6 +257,7 @@ impl Build<Svm> for ExtendedConfig<Config> {
 
 impl Algorithm for Svm {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
+    const EXPORTS: &'static [&'static str] = &["weights.tsv"];
     type Config = Config;
     type Local = Duals;
 

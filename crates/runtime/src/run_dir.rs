@@ -195,7 +195,8 @@ impl RunDir {
         exports: bool,
     ) -> Result<()> {
         let draft = self.model.take().map_or_else(|| ModelDraft::new(&self.writer), Ok)?;
-        dunlin_models::find(&self.run.model)?.save_with_exports(
+        let model = dunlin_models::find(&self.run.model)?;
+        model.save_with_exports(
             draft.dir(),
             &self.run,
             (source.shape(), source.compact_names(), source.schema()),
@@ -203,6 +204,11 @@ impl RunDir {
             exports,
         )?;
         evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
+        // A local commit replaces only the files of the draft, whereas a bucket gives each model a directory.
+        if let Some(dir) = self.writer.store().local_dir() {
+            let is_outdated = |name: &&&str| dir.join(name).exists() && !draft.dir().join(name).exists();
+            model.exports.iter().filter(is_outdated).try_for_each(|name| self.writer.remove(name))?;
+        }
         draft.commit(&self.writer)
     }
 

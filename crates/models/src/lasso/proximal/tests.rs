@@ -174,7 +174,7 @@ fn incompatible_settings_are_rejected() {
         (run.settings["solver"], run.settings["path"]) = (json!(solver), json!(path));
         crate::train(&Cluster::Threads(1), &run, &source).expect_err("rejected").to_string()
     };
-    assert!(error_for("ssp:2", "workingset", 1).contains("solver = workingset needs synchronous sums"));
+    assert!(error_for("ssp:2", "workingset", 1).contains("solver = workingset needs --strategy allreduce"));
     assert!(error_for("scheduled", "proximal", 1).contains("remove solver = proximal"));
     assert!(error_for("bsp", "proximal", 3).contains("path = 3 with solver = proximal; allowed: 1"));
 }
