@@ -149,6 +149,7 @@ impl<'a> Worker<'a> {
         }
         if let Some(reason) =
             checkpoint.and_then(|checkpoint| resume::finished_reason(checkpoint.manifest, self.state.run))
+            && (reason != "until" || self.is_target_still_reached()?)
         {
             if reason == "patience" && self.state.comm.rank() == 0 {
                 let text =
@@ -173,6 +174,25 @@ impl<'a> Worker<'a> {
         }
         let reason = self.run_epochs().map_err(|error| self.checkpointer.annotate_divergence(error))?;
         self.finish(reason)
+    }
+
+    /// Returns whether a resumed run that has ended by `--until` also reaches its target on the current test data.
+    fn is_target_still_reached(&mut self) -> Result<bool> {
+        let (run, info) = (self.state.run, self.state.algorithm.model().details);
+        let Some(until) = run.stop.until.as_ref().filter(|until| info.needs_test(&until.metric)) else {
+            return Ok(true);
+        };
+        let evaluation = self.evaluate_at_position()?;
+        let is_reached = evaluation.metrics.get(&until.metric).is_some_and(|value| until.reached(*value));
+        self.evaluator.set_latest(evaluation);
+        Ok(is_reached)
+    }
+
+    /// Evaluates the model: exactly after the last epoch, and otherwise on any sample that the run uses.
+    fn evaluate_at_position(&mut self) -> Result<Evaluation> {
+        let is_last_epoch = self.state.position.epochs >= self.state.run.stop.epochs;
+        let sampling = if is_last_epoch { Sampling::EXACT } else { self.sampling };
+        self.evaluator.evaluate(&mut self.state, &self.stop_protocol, sampling)
     }
 
     /// Runs the initialization rounds, and synchronizes the tables after each.
@@ -432,9 +452,7 @@ impl<'a> Worker<'a> {
     /// [`Measured`](crate::algorithm::Measured).
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.state.comm.now();
-        let is_last_epoch = self.state.position.epochs >= self.state.run.stop.epochs;
-        let sampling = if is_last_epoch { Sampling::EXACT } else { self.sampling };
-        let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol, sampling)?;
+        let evaluation = self.evaluate_at_position()?;
         let duration = self.state.comm.now().since(start).as_secs_f64();
         self.checkpointer.record_evaluation(duration);
         self.state.position.evaluation_seconds += duration;
