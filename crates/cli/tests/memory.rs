@@ -173,7 +173,7 @@ fn a_limit_that_changes_the_tables_is_named_on_resuming() {
     let train = "train lasso --train synth:lasso?n=40&columns=300 --set lambda_fraction=0.05 --lanes 2";
     dir.run_line(&format!("{train} --epochs 1 --checkpoint-epochs 1 --out run")).assert_exit(0);
     dir.run_line("train --resume --epochs 9 --memory 1GB --out run")
-        .assert_exit(1)
+        .assert_exit(2)
         .assert_error(&["resume without it"]);
 }
 

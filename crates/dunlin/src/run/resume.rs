@@ -1,7 +1,7 @@
 //! The options that must match when a run is resumed.
 
 use super::{PARENT_KEY, Run};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// Compares two values, treating numbers as equal regardless of their representation.
 fn is_same(left: &Value, right: &Value) -> bool {
@@ -36,25 +36,33 @@ impl Run {
         {
             return Some((option, current, earlier));
         }
-        let differing_settings = |run: &Run, other: &Run| {
-            let settings = run.settings.as_object().into_iter().flatten();
-            let differs = |(name, value): &(&String, &Value)| {
-                *name != PARENT_KEY
-                    && !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
-            };
-            let found: Map<String, Value> =
-                settings.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();
-            Value::Object(found).to_string()
-        };
-        let (current, earlier) = (differing_settings(self, previous), differing_settings(previous, self));
-        (current != "{}" || earlier != "{}").then_some(("the settings", current, earlier))
+        let (current, earlier) = differences(&self.settings, &previous.settings)?;
+        Some(("the settings", current, earlier))
     }
+
+    /// Returns the current and the earlier values of the read options that differ from those of `previous`, as JSON.
+    pub(crate) fn read_differences(&self, previous: &Run) -> Option<(String, String)> {
+        differences(&json!(self.read), &json!(previous.read))
+    }
+}
+
+/// Returns the entries in which two objects differ, as one object for each, or `None` if there are none. A reference to a
+/// parent is ignored.
+fn differences(left: &Value, right: &Value) -> Option<(String, String)> {
+    let only_in = |object: &Value, other: &Value| -> Map<String, Value> {
+        let differs = |(name, value): &(&String, &Value)| {
+            *name != PARENT_KEY && !other.get(name.as_str()).is_some_and(|other| is_same(value, other))
+        };
+        let entries = object.as_object().into_iter().flatten().filter(differs);
+        entries.map(|(name, value)| (name.clone(), value.clone())).collect()
+    };
+    let (left, right) = (only_in(left, right), only_in(right, left));
+    (!left.is_empty() || !right.is_empty()).then(|| (json!(left).to_string(), json!(right).to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn settings_are_compared_by_value() {

@@ -4,7 +4,6 @@ use super::state::TrainingState;
 use super::tables::{has_replicas, is_partitioned};
 use crate::algorithm::StrategyKind;
 use crate::checkpoint::{self, Manifest, VerifiedCheckpoint};
-use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::strategy::scheduled;
@@ -54,39 +53,48 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     }
     check_position(state, checkpoint)?;
     if checkpoint.manifest.data != state.source.fingerprint {
+        // An option can change without a flag: the default block count depends on the lanes and the strategy.
+        let options = state.run.read_differences(previous);
         return Err(Error::Usage(format!(
             "cannot resume: the training data from {} differs from that of {dir} ({}); resume with the \
              same data and read options{}",
             state.run.train,
             previous.train,
-            block_count_hint(state, previous)
+            options
+                .map_or(String::new(), |(current, earlier)| format!(" (they were {earlier}; now {current})"))
         )));
     }
-    if !checkpoint.is_start() && had_other_solver(state, previous) {
+    if checkpoint.is_start() { Ok(()) } else { check_same_solver(state, previous, checkpoint) }
+}
+
+/// Checks that the `--memory` and the strategy of the `previous` run selected the same partitioning and solver.
+fn check_same_solver(state: &TrainingState, previous: &Run, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+    let (run, plan, dir) = (state.run, state.algorithm.plan(), checkpoint.location().display());
+    let create = |strategy_of: &Run, memory_of: &Run| {
+        let context = strategy_of.training_context(&state.source.shape, !memory_of.has_memory_limit());
+        state.algorithm.model().create(&run.settings, &context)
+    };
+    if previous.has_memory_limit() != run.has_memory_limit()
+        && create(run, previous).is_ok_and(|other| other.plan().cut != plan.cut)
+    {
+        return Err(Error::Usage(format!(
+            "cannot resume from {dir}: --memory affects how this model is partitioned, so resume {} it",
+            if previous.has_memory_limit() { "with" } else { "without" }
+        )));
+    }
+    // Solvers are told apart by their tables.
+    let layout = |table: &TableSpec| (table.name.clone(), table.rows, table.width, table.element);
+    if previous.strategy != run.strategy
+        && create(previous, run)
+            .is_ok_and(|other| !other.plan().tables.iter().map(layout).eq(plan.tables.iter().map(layout)))
+    {
         return Err(Error::Usage(format!(
             "cannot resume with --strategy {}: {} would use another solver than the one that wrote {dir}; resume with \
              --strategy {}, or start a new run with a solver that supports both strategies",
-            state.run.strategy, state.run.model, previous.strategy
+            run.strategy, run.model, previous.strategy
         )));
     }
     Ok(())
-}
-
-/// Returns whether the strategy of the `previous` run selected another solver. Solvers are told apart by their tables.
-fn had_other_solver(state: &TrainingState, previous: &Run) -> bool {
-    let layout = |table: &TableSpec| (table.name.clone(), table.rows, table.width, table.element);
-    previous.strategy != state.run.strategy
-        && create_for(state, previous, state.run.has_memory_limit()).is_ok_and(|previous| {
-            !previous.plan().tables.iter().map(layout).eq(state.algorithm.plan().tables.iter().map(layout))
-        })
-}
-
-/// Returns the algorithm that the current settings give under the strategy of `run`, with or without a memory limit.
-fn create_for(state: &TrainingState, run: &Run, has_limit: bool) -> Result<Box<dyn DynAlgorithm>> {
-    state
-        .algorithm
-        .model()
-        .create(&state.run.settings, &run.training_context(&state.source.shape, !has_limit))
 }
 
 /// Restores the tables, the lanes and the position from `checkpoint`, which must not be the initial one.
@@ -94,32 +102,10 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
     if let Some(plan) = &state.plan.schedule {
         scheduled::add_table(&mut state.params, plan);
     }
-    let had_limit = checkpoint.manifest.run.has_memory_limit();
-    restore_tables(state, checkpoint).map_err(|error| match error {
-        Error::Damaged(text) if had_other_partitioning(state, had_limit) => Error::Damaged(format!(
-            "{text}; --memory affects how this model is partitioned, so resume {} it",
-            if had_limit { "with" } else { "without" }
-        )),
-        error => error,
-    })?;
+    restore_tables(state, checkpoint)?;
     restore_lanes(state, checkpoint)?;
     state.position = checkpoint.manifest.position;
     Ok(())
-}
-
-/// Returns whether the model partitioned its data differently in a run that `had_limit` on its memory, or none.
-fn had_other_partitioning(state: &TrainingState, had_limit: bool) -> bool {
-    create_for(state, state.run, had_limit)
-        .is_ok_and(|previous| previous.plan().cut != state.algorithm.plan().cut)
-}
-
-/// Returns a hint for the error message if the block count differs from that of the run `previous`. The
-/// default block count depends on the lanes and the strategy, so it can change without `--blocks`.
-fn block_count_hint(state: &TrainingState, previous: &Run) -> String {
-    match previous.read.blocks == state.run.read.blocks {
-        true => String::new(),
-        false => format!(" (--blocks {}; now {})", previous.read.blocks, state.run.read.blocks),
-    }
 }
 
 /// Checks that this run can continue from the checkpoint's position.
