@@ -305,7 +305,7 @@ fn resume_with_different_settings_is_rejected() {
         &MF.replace("n=3000", "n=3001").replace("train mf", "train mf --lanes 2"),
         &["n=3001", "n=3000"],
     );
-    assert_rejected(&format!("{MF} --lanes 2 --blocks 7"), &["training data"]);
+    assert_rejected(&format!("{MF} --lanes 2 --blocks 7"), &["training data", "now {\"blocks\":7}"]);
     assert_rejected(&format!("{MF} --lanes 2 --workers 2 --cluster processes --seed 9"), &["--seed"]);
     assert_rejected(&format!("{SOFTMAX} --lanes 2"), &["model", "softmax", "mf"]);
     assert_eq!(dir.text("o/run.json"), before, "a rejected run must change nothing");
@@ -383,6 +383,54 @@ fn resume_keeps_the_saved_epochs_unless_overridden() {
     assert_eq!(dir.run_line(&format!("{line} --resume")).assert_exit(0).json()["epochs"], 6);
     let fresh = dir.run_line(&format!("{MF} --lanes 2 --out fresh --resume --json")).assert_exit(0);
     assert_eq!(fresh.json()["epochs"], 20, "expected the model's default");
+}
+
+#[test]
+fn resume_keeps_the_options_of_the_latest_resume() {
+    let dir = TestDir::new();
+    dir.run_line(&format!("{MF} --epochs 6 --out whole")).assert_exit(0);
+    dir.run_line(&format!("{MF} --epochs 2 --checkpoint-epochs 1 --out o")).assert_exit(0);
+    for flags in ["--epochs 6 --checkpoint-epochs 0", ""] {
+        dir.run_line(&format!("train --out o --resume {flags}")).assert_exit(0);
+        assert!(!has_checkpoint(&dir, "o", 3));
+        assert_eq!(dir.model("o"), dir.model("whole"), "{flags}");
+    }
+}
+
+#[test]
+fn repeating_the_strategy_keeps_its_options() {
+    let dir = TestDir::new();
+    let line = format!("{MF} --lanes 2 --strategy bsp --checkpoint-epochs 1");
+    dir.run_line(&format!("{line} --epochs 4 --out whole")).assert_exit(0);
+    dir.run_line(&format!("{line} --epochs 2 --out o")).assert_exit(0);
+    dir.run_line("train --out o --resume --epochs 4 --strategy bsp").assert_exit(0);
+    assert_eq!(dir.model("o"), dir.model("whole"));
+}
+
+#[test]
+fn a_model_without_exports_removes_those_of_the_earlier_one() {
+    let dir = TestDir::new();
+    dir.run_line(&format!("{MF} --epochs 1 --checkpoint-epochs 1 --out o")).assert_exit(0);
+    dir.write("o/topics.txt", "a file of the user");
+    let exists = || ["users.tsv", "items.tsv", "topics.txt"].map(|name| dir.path("o").join(name).exists());
+    dir.run_line("train --out o --resume --epochs 2 --exports off").assert_exit(0);
+    assert_eq!(exists(), [false, false, true]);
+    dir.run_line("train --out o --resume --epochs 3").assert_exit(0);
+    assert_eq!(exists(), [true; 3]);
+}
+
+#[test]
+fn a_reached_target_is_checked_again_on_other_test_data() {
+    let dir = TestDir::new();
+    let line = "train mf --train sample:ratings --test sample:ratings --until test_rmse<=0.5 --epochs 30";
+    let first = dir.run_line(&format!("{line} --checkpoint-epochs 1 --out o --json")).assert_exit(0).json();
+    let resume =
+        |flags: &str| dir.run_line(&format!("train --out o --resume --json {flags}")).assert_exit(0).json();
+    let same = resume("");
+    assert_eq!((same["reason"].as_str(), &same["epochs"]), (Some("until"), &first["epochs"]));
+    let other = resume("--test sample:ratings-test");
+    assert_eq!(other["reason"] == "until", other["metrics"]["test_rmse"].as_f64().unwrap() <= 0.5);
+    assert!(other["epochs"].as_u64() > first["epochs"].as_u64());
 }
 
 #[test]

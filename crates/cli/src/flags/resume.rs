@@ -5,6 +5,7 @@ use dunlin::Result;
 use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Format, Missing};
 use dunlin::run::{PARENT_KEY, Run};
+use dunlin::strategy::StrategySpec;
 
 impl TrainFlags {
     /// With `--resume`, returns the configuration of the run in `--out`, migrated to the current version.
@@ -52,7 +53,10 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     let same_cluster = flags.workers.is_none()
         && flags.cluster.as_ref().is_none_or(|cluster| *cluster == run.cluster)
         && flags.servers.is_none();
-    let same_strategy = flags.strategy.is_none();
+    let same_strategy = flags
+        .strategy
+        .as_ref()
+        .is_none_or(|text| text.parse::<StrategySpec>().is_ok_and(|given| given == run.strategy));
     TrainFlags {
         model: Some(run.model.clone()),
         train: vec![run.train.clone()],

@@ -72,16 +72,23 @@ impl RunMetadata {
     }
 }
 
-/// Returns the run stored in the directory `run_dir` with migrated settings, from its newest checkpoint or
-/// else from `run.json`. Returns `None` if there is no run. `models` lists the known models.
+/// Returns the run that last started in the directory `run_dir`, with migrated settings, or `None` if there is none. `models`
+/// lists the known models.
+///
+/// Every resume rewrites `run.json`, so the options in the newest checkpoint may be older. It supplies only the settings, which
+/// cannot change, unless that file is missing or damaged.
 ///
 /// # Errors
 /// Returns the errors of [`RunMetadata::read`].
 pub fn previous_run(run_dir: &Path, models: &[Model]) -> Result<Option<Run>> {
-    match checkpoint::try_newest_manifest(run_dir)? {
-        Some(manifest) => Ok(Some(with_migrated_settings(&manifest.run, models, manifest.is_old()))),
-        None => Ok(RunMetadata::read(run_dir, models)?.map(|metadata| metadata.run)),
-    }
+    let latest = RunMetadata::read(run_dir, models).map(|metadata| metadata.map(|metadata| metadata.run));
+    let Some(manifest) = checkpoint::try_newest_manifest(run_dir)? else { return latest };
+    let saved = with_migrated_settings(&manifest.run, models, manifest.is_old());
+    Ok(Some(match latest {
+        Ok(Some(latest)) => Run { settings: saved.settings, ..latest },
+        Ok(None) | Err(Error::Damaged(_)) => saved,
+        Err(error) => return Err(error),
+    }))
 }
 
 /// Returns `run` with migrated settings, if its model is in `models`.
