@@ -100,6 +100,8 @@ class StepHooks:
         self._next_step = 0
         #: The optimizers of the layers in the latest update. A leader without a copy has none.
         self._parts: list[Optimizer] = []
+        #: The script's entries for tensors that no layer's optimizer has, such as frozen parameters.
+        self._unsaved: dict[Tensor, Any] = {}
         self._guard = make_guard(self)
 
     @property
@@ -166,6 +168,7 @@ class StepHooks:
                 settings.setdefault("initial_lr", settings["lr"])
             self.schedule(scheduled, step)
         state = defaultdict[Tensor, Any](dict, {key: value for it in self._parts for key, value in it.state.items()})
+        state.update(self._unsaved)
         if not self._parts:  # empty entries show whether the script removes the state that only workers have
             state.update({parameter: _RemoteState() for parameter in optimized_parameters(whole)})
         with ExitStack() as undo:
@@ -178,7 +181,20 @@ class StepHooks:
                     undo.callback(group.pop, "initial_lr", None)
                 group.update(settings)
             yield whole
-        for part in self._parts:  # a hook may keep its own state there
+            self._keep_entries(dict(whole.state))  # `load_state_dict` replaces the dictionary
+
+    def _keep_entries(self, state: dict[Any, Any]) -> None:
+        """Stores the state in which the script may have added, replaced or removed entries of its own."""
+        for part in self._parts:
             for parameter in optimized_parameters(part):
-                if state.get(parameter):
-                    part.state.setdefault(parameter, state[parameter])
+                entries = state.pop(parameter, {})
+                if parameter in part.state or entries:
+                    part.state[parameter] = entries
+        others = state.keys() - {key for part in self._parts for key in part.state}
+        unsaved = {key: state[key] for key in others if isinstance(key, Tensor) and state[key]}
+        if unsaved and not self._unsaved:
+            warnings.warn(
+                "checkpoints omit the entries that the script keeps in optimizer.state for untrained parameters",
+                stacklevel=1,
+            )
+        self._unsaved = unsaved

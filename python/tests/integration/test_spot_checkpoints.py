@@ -185,7 +185,7 @@ def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume
 
         def average(*_):
             state = optimizer.state[weight]
-            state["calls"] = state.get("calls", 0) + 1
+            state = optimizer.state[weight] = {**state, "calls": state.get("calls", 0) + 1}
             state.setdefault("average", torch.zeros_like(weight)).lerp_(weight.detach(), 0.5)
             averages.append((type(state) is dict, state["calls"], state["average"].clone()))
 

@@ -49,6 +49,7 @@ OPTIMIZER_CHANGES = [
     (r"param_groups\[0\]\['betas'\]", lambda it: it.param_groups[0].update(betas=[0.5, 0.9])),
     (r"state\[", lambda it: it.state.clear()),
     (r"state\[", lambda it: it.load_state_dict(it.state_dict() | {"state": {}})),
+    (r"state\['calls'\]", lambda it: it.state.update(calls=1)),
     (r"state.*'exp_avg'", lambda it: [state["exp_avg"].zero_() for state in it.state.values()]),
 ]
 
@@ -123,6 +124,23 @@ def test_a_step_hook_that_changes_the_state_is_an_error(change):
     optimizer.register_step_post_hook(lambda *_: change(optimizer.state, program.model[0].weight))
     with pytest.raises(ValueError, match="an optimizer step hook changed state"):
         program.train(optimizer=optimizer)
+
+
+def test_a_callback_keeps_entries_for_frozen_parameters_and_after_reloading_the_optimizer():
+    program, counts = classifier(nn.Linear(8, 8).requires_grad_(False), micro_batches=1), []
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+
+    def count(progress):
+        optimizer.load_state_dict(optimizer.state_dict())
+        for weight in program.model[0].weight, program.model[1].weight:
+            counts.append(calls := optimizer.state[weight].get("calls", 0) + 1)
+            optimizer.state[weight]["calls"] = calls
+            if progress.step == 3:
+                del optimizer.state[weight]
+
+    with pytest.warns(UserWarning, match="checkpoints omit the entries .* for untrained parameters"):
+        program.train(optimizer=optimizer, callbacks=[count])
+    assert counts == [1, 1, 2, 2, 3, 3, 1, 1]
 
 
 @pytest.mark.filterwarnings("error")
