@@ -16,11 +16,11 @@ from .launcher import Launcher
 #: The time between progress lines.
 _PROGRESS_SECONDS = 2.0
 
-#: Prefixes of the log messages that are reported even if the run is not verbose.
+#: Prefixes of the log messages that are always printed. They may explain why a run ends, so no filter may hide them.
+_REJECTION_PREFIXES = ("rejected a worker", "the leader rejected")
+#: Prefixes of the log messages that are warnings if the run is not verbose.
 _WARNING_PREFIXES = (
     "skipped damaged checkpoint",
-    "rejected a worker",
-    "the leader rejected",
     "failed to save a checkpoint",
     "failed to download a checkpoint",
     "failed to write the ledger",
@@ -118,7 +118,7 @@ class RunHooks:
             self._launcher.send({**event, "text": text})
         if text.startswith(_WARNING_PREFIXES) and not self._verbose:
             warnings.warn(text, stacklevel=3)
-        return self.log(text)
+        return print_message(text) if text.startswith(_REJECTION_PREFIXES) else self.log(text)
 
     def _on_step(self, event: dict[str, Any]) -> None:
         """Records the loss, and prints progress periodically."""

@@ -1,6 +1,7 @@
 """Workers with a different script, dataset or parameters are rejected, and the run is unaffected."""
 
 import itertools
+import json
 import re
 from dataclasses import replace
 from functools import partial
@@ -18,6 +19,7 @@ from dunlin._spot.model import Model
 from dunlin._spot.optimizers import as_factory
 from dunlin._spot.placeholders import placeholder
 from dunlin._spot.replica import Replica
+from dunlin._spot.run_hooks import RunHooks
 from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
 from torch import nn
 from torch.utils.data import default_collate
@@ -226,3 +228,12 @@ def test_the_run_is_unaffected_by_rejected_workers(tmp_path):
     assert "different samples" in messages
     assert "has diverged" in messages
     assert result.stderr.count("the leader rejected this worker") == 2
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("text", ["rejected a worker on host: reason", "the leader rejected this worker: reason"])
+def test_a_rejection_is_printed_in_a_quiet_run_that_ignores_warnings(text, capsys):
+    hooks = RunHooks(is_worker=False, verbose=False, total_steps=1, steps_per_epoch=1)
+    with hooks:
+        hooks.on_event(json.dumps({"event": "remark", "text": text}))
+    assert capsys.readouterr().err == f"dunlin: {text}\n"
