@@ -186,3 +186,71 @@ fn the_memory_that_an_error_asks_for_is_enough() {
         stdout(&dir, &format!("{command} --memory {minimum}"));
     }
 }
+
+/// Returns ratings of 10 users for 30 items as a table with these `columns`, of which `u`, `i` and `r` name the roles.
+fn ratings_table(header: &str, columns: &str) -> String {
+    let cell = |column: char, row: usize| match column {
+        'u' => row % 10,
+        'i' => row / 10,
+        _ => 1 + (row % 10 * (row / 10)) % 5,
+    };
+    let line =
+        |row| Vec::from_iter(columns.chars().map(|column| cell(column, row).to_string())).join(",") + "\n";
+    format!("{header}{}", String::from_iter((0..300).map(line)))
+}
+
+#[test]
+fn positions_from_training_do_not_override_the_names_of_new_columns() {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("", "iur"))
+        .write("new.csv", ratings_table("user,item,rating\n", "uir"));
+    stdout(&dir, "train mf --train train.csv --columns user=1,item=0,rating=2 --epochs 3 --out m");
+    for line in
+        ["predict m new.csv", "eval m new.csv", "recommend m --new new.csv", "train --from m --train new.csv"]
+    {
+        dir.run_line(line).assert_exit(2).assert_error(&["new.csv", "user in column 1", "--columns"]);
+        stdout(&dir, &format!("{line} --columns user=user,item=item"));
+    }
+    assert_eq!(
+        stdout(&dir, "predict m new.csv --columns user=user,item=item"),
+        stdout(&dir, "predict m train.csv")
+    );
+}
+
+#[test]
+fn unrecognized_column_names_may_have_the_training_order_or_the_standard_one() {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("ware,kunde,note\n", "iur"));
+    stdout(&dir, "train mf --train train.csv --columns user=kunde,item=ware,rating=note --epochs 3 --out m");
+    let expected = stdout(&dir, "predict m train.csv");
+    for (header, columns) in [("a,b\n", "iu"), ("a,b\n", "ui"), ("a,b,c\n", "iur"), ("a,b,c\n", "uir")] {
+        dir.write("new.csv", ratings_table(header, columns));
+        assert_eq!(stdout(&dir, "predict m new.csv"), expected, "{columns}");
+    }
+}
+
+#[test]
+fn renamed_counts_give_a_warning() {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("user,item,clicks\n", "uir"));
+    stdout(&dir, "train implicit --train train.csv --set rank=2 --epochs 1 --out m");
+    for (header, columns, warns) in
+        [("user,item,n\n", "uir", true), ("user,item,clicks\n", "uir", false), ("user,item\n", "ui", false)]
+    {
+        dir.write("new.csv", ratings_table(header, columns));
+        let output = dir.run_line("recommend m --new new.csv").assert_exit(0);
+        assert_eq!(output.err.contains("each row counts once"), warns, "{output}");
+    }
+}
+
+#[test]
+fn the_position_of_the_label_does_not_select_an_ignored_column() {
+    let dir = TestDir::new();
+    dir.write("train.csv", "a,y,flag\n1,0,1\n2,0,1\n8,1,0\n9,1,0\n");
+    stdout(&dir, "train logistic --train train.csv --label 1 --ignore flag --out m");
+    dir.write("unlabeled.csv", "a,flag\n1,1\n9,0\n").write("renamed.csv", "a,z\n1,0\n9,1\n");
+    dir.run_line("eval m unlabeled.csv").assert_exit(2).assert_error(&["without a label"]);
+    let output = dir.run_line("eval m renamed.csv --json").assert_exit(0);
+    assert!(output.err.contains("the label is column 1, \"z\""), "{output}");
+    assert_eq!(output.json()["metrics"]["test_accuracy"], 1.0);
+}

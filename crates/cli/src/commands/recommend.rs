@@ -151,7 +151,6 @@ impl Recommend {
             Reader::new(&options).with_schema(saved_model.schema()).read(file)?;
         let (by_user, unknown_items) = ratings_by_user(saved_model, &data, options.deeds);
         notes.unknown_columns += unknown_items;
-        notes.understood.remarks.clear();
         log_data_warnings(file, &notes);
         Ok(by_user)
     }

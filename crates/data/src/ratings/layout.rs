@@ -71,6 +71,7 @@ impl Layout {
                 ));
             }
         }
+        warning = warning.or_else(|| missing_counts_warning(&dialect, &columns, reader, training_schema));
         let mut evidence = DecimalEvidence::default();
         sample
             .iter()
@@ -134,6 +135,26 @@ fn is_rating_guessed(
     columns.by_role[RATING] != ABSENT
         && matches!(named, Ok([Some(_), Some(_), None, _]))
         && find_training_columns(&dialect.names, training_schema)[RATING].is_none()
+}
+
+/// Returns a warning if the file lacks the training file's counts, but has a new column that may hold them.
+fn missing_counts_warning(
+    dialect: &Dialect,
+    columns: &ColumnPositions,
+    reader: Reader,
+    training_schema: &Schema,
+) -> Option<String> {
+    let expected = training_schema.columns.get(training_positions(training_schema)[RATING]?)?;
+    let is_new = |(position, name): &(usize, &String)| {
+        !name.is_empty() && !columns.by_role.contains(position) && !training_schema.columns.contains(name)
+    };
+    let (_, candidate) = dialect.names.iter().enumerate().find(is_new)?;
+    let lacks_counts = columns.by_role[RATING] == ABSENT
+        && reader.options.is_implicit_feedback()
+        && !reader.options.ignores_ratings();
+    (lacks_counts && reader.purpose != Purpose::Prediction).then(|| {
+        format!("there is no column {expected:?}, so each row counts once; if {candidate:?} has the counts, name it in --columns")
+    })
 }
 
 fn training_decimal_comma(reader: Reader) -> Option<bool> {
@@ -238,14 +259,22 @@ fn find_columns(
     // The options describe the training file, whose column names this file may lack. `rating=none` fits any file.
     let kept_roles = if rating.is_none() { &ROLES[RATING..=RATING] } else { &[] };
     let inferred = inferred.or_else(|error| infer(kept_roles).map_err(|_| error));
-    let by_role = match (find_training_columns(&dialect.names, training_schema), rating) {
+    let in_training = find_training_columns(&dialect.names, training_schema);
+    let conventional = assign_roles_by_name(&dialect.names, [None; 4]);
+    // A header that identifies neither ID says no more about their order than none. A new model stores its own names.
+    let names_ids = in_training[..=ITEM].iter().chain(&conventional[..=ITEM]).any(Option::is_some);
+    let uses_header = !dialect.names.is_empty() && (names_ids || reader.parent.is_some());
+    let by_role = match (in_training, rating) {
         ([Some(user), Some(item), named_rating], _) => {
             let renamed = || {
                 rating.and(assign_roles_by_name(&dialect.names, [Some(user), Some(item), None, None])[RATING])
             };
             [user, item, named_rating.or_else(renamed).unwrap_or(ABSENT)]
         }
-        _ if !dialect.names.is_empty() => return inferred,
+        _ if uses_header => {
+            check_inherited_positions(file, &dialect.names, conventional, options, &inferred)?;
+            return inferred;
+        }
         _ if dialect.width == training_schema.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
         (_, Some(rating))
             if dialect.width + 1 == training_schema.columns.len()
@@ -268,7 +297,7 @@ fn find_columns(
     let prefers_inferred = match &inferred {
         Ok(other) if other.by_role == by_role => true,
         // Training data may add counts that the parent's lacked.
-        Ok(other) if !dialect.names.is_empty() => {
+        Ok(other) if uses_header => {
             reader.parent.is_some() && by_role == [other.by_role[USER], other.by_role[ITEM], ABSENT]
         }
         Ok(_) if reader.parent.is_some() && has_only_text(column(by_role[RATING])) => true,
@@ -287,6 +316,34 @@ fn find_columns(
     }
     let rating = dialect.names.get(by_role[RATING]).cloned().unwrap_or_default();
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark: None })
+}
+
+/// Checks that no position in `options`, which describe the training file, has selected a column that has the
+/// `conventional` name of another role.
+fn check_inherited_positions(
+    file: &str,
+    names: &[String],
+    conventional: [Option<usize>; 4],
+    options: &ReadOptions,
+    inferred: &Result<ColumnPositions>,
+) -> Result<()> {
+    let Ok(ColumnPositions { by_role, .. }) = inferred else { return Ok(()) };
+    for (role, position) in by_role.iter().enumerate() {
+        let is_positional = options
+            .rating_columns()
+            .any(|(name, value)| name == ROLES[role] && value.parse() == Ok(*position));
+        let named_role = conventional.iter().position(|named| *named == Some(*position));
+        if let Some(other) =
+            named_role.filter(|other| is_positional && *other != role && conventional[role].is_some())
+        {
+            return Err(Error::Usage(format!(
+                "{file}: the training data has the {} in column {position}, but here that is {:?}, which looks like the {}; \
+                 name the columns with --columns user=NAME,item=NAME",
+                ROLES[role], names[*position], ROLES[other]
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {

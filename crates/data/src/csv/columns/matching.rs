@@ -40,18 +40,10 @@ impl Columns<'_> {
         };
         let positions: HashMap<&str, usize> = self.column_names.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
-        let is_other_column = |position: &usize| {
-            let training_columns = self.reader.schema.iter().flat_map(|schema| &schema.columns);
-            training_columns
-                .chain(training_data.feature_columns(self.reader.schema))
-                .chain(&names.label)
-                .any(|name| *name == self.column_names[*position])
-        };
         let find = |name: &String| {
-            positions
-                .get(name.as_str())
-                .copied()
-                .or_else(|| self.find_by_name(name).filter(|position| !is_other_column(position)))
+            positions.get(name.as_str()).copied().or_else(|| {
+                self.find_by_name(name).filter(|position| !self.is_training_column(*position, training_data))
+            })
         };
         let features = names.columns.get(..numeric_count).unwrap_or_default();
         let (is_in_vector, mut absent_columns) = (self.match_vectors(&mut plan, training_data)?, Vec::new());
@@ -113,6 +105,7 @@ impl Columns<'_> {
         } else if let Some(position) = self.find_label_like_training(training_data, &plan)? {
             plan.roles[position] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
+            plan.remarks.extend(self.renamed_label_remark(position, training_data));
             if !has_feature_names {
                 let others = (0..width).filter(|other| *other != position && !self.is_empty(*other));
                 others.zip(0..).for_each(|(other, index)| {
@@ -133,6 +126,15 @@ impl Columns<'_> {
                 .for_each(|role| *role = Role::Skip);
         }
         Ok(plan)
+    }
+
+    /// Returns whether the column at `position` has the exact name of a column of the training data.
+    fn is_training_column(&self, position: usize, training_data: &Data) -> bool {
+        let training_columns = self.reader.schema.iter().flat_map(|schema| &schema.columns);
+        training_columns
+            .chain(training_data.feature_columns(self.reader.schema))
+            .chain(&training_data.names.label)
+            .any(|name| *name == self.column_names[position])
     }
 
     /// Returns the column that was `requested` for `option`, unless that is the column `in_training`. Options are
@@ -216,6 +218,18 @@ impl Columns<'_> {
         }
     }
 
+    /// Returns a remark if only its `position` has selected the label, although both tables have headers.
+    fn renamed_label_remark(&self, position: usize, training_data: &Data) -> Option<String> {
+        let (expected, found) = (training_data.names.label.as_ref()?, self.dialect.names.get(position)?);
+        let is_guess = self.reader.schema?.header == Some(true)
+            && self.reader.purpose != Purpose::Prediction
+            && self.find_by_name(expected).is_none()
+            && self.find_by_name(self.reader.options.label.as_ref()?).is_none();
+        is_guess.then(|| {
+            format!("the table has no column {expected:?}, so the label is column {position}, {found:?}")
+        })
+    }
+
     /// Returns the label column of a new table, or `None` if the table has no labels.
     fn find_label_like_training(&self, training_data: &Data, plan: &Plan) -> Result<Option<usize>> {
         let (options, in_training) = (self.reader.options, training_data.names.label.as_ref());
@@ -225,11 +239,15 @@ impl Columns<'_> {
         }
         // The requested label is now inherited, or one of the tables has no header.
         let is_unassigned = |position: &usize| plan.roles[*position] == Role::Skip;
+        // A position may select the label under a new name, but not a column that training has ignored.
+        let may_be_label = |position: &usize| {
+            self.dialect.names.is_empty() || !self.is_training_column(*position, training_data)
+        };
         let candidates = [requested, in_training].into_iter().flatten();
         let named = candidates
             .clone()
             .filter_map(|name| self.find_by_name(name))
-            .chain(candidates.filter_map(|name| self.find(name)))
+            .chain(candidates.filter_map(|name| self.find(name)).filter(may_be_label))
             .find(is_unassigned);
         if in_training.is_some() {
             return Ok(named);
