@@ -128,7 +128,7 @@ class Model:
         return Summary(*_core.model_summary(self._core))
 
     def save(self, path: str | PathLike[str]) -> None:
-        """Writes the model to a local directory that `load` and the CLI can read."""
+        """Writes the model to a local directory that `load` and the CLI can read. It must not hold another run."""
         self._core.save(local_path(path, "path"))
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
@@ -214,7 +214,8 @@ def train(
     threads of this process.
 
     `out` stores the configuration, events, checkpoints and model in a directory or under a URL such as
-    ``s3://bucket/run``, and `resume` continues the run there. With `out`, threads run in a child process.
+    ``s3://bucket/run``, and `resume` continues the run there, if the other arguments are repeated. With `out`, threads
+    run in a child process.
 
     >>> run = train("softmax", "sample:digits", test="sample:digits-test", set={"c": 0.1})
     >>> run.reason, run.metrics["test_accuracy"] > 0.9

@@ -95,6 +95,14 @@ def test_save_and_pickle_preserve_the_model(rows: Any, tmp_path: Any) -> None:
     assert pickle.loads(pickle.dumps(run)).metrics == run.metrics
 
 
+def test_save_rejects_the_run_directory_of_another_model(rows: Any, tmp_path: Any) -> None:
+    run = dunlin.train("softmax", rows, out=tmp_path)
+    run.save(tmp_path)
+    with pytest.raises(ValueError, match="run directory of another model"):
+        dunlin.train("softmax", rows, set={"c": 1e-7}).save(tmp_path)
+    np.testing.assert_array_equal(dunlin.load(tmp_path).predict(rows[0]), run.predict(rows[0]))
+
+
 def test_trains_on_word_counts_and_files() -> None:
     counts = np.random.default_rng(1).poisson(0.5, (60, 30))
     run = dunlin.train("lda", counts, set={"topics": 3}, epochs=5)

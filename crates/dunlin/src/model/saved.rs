@@ -191,11 +191,20 @@ impl SavedModel {
     /// Writes the model and its human-readable files to the directory `out`, which is created if necessary.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] naming the path.
+    /// Returns [`Error::Io`] naming the path, or [`Error::Usage`] if `out` is a registry or the run directory of another model.
     pub fn save(&self, out: &Path) -> Result<()> {
         crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
         registry::check_not_registry(out)?;
+        // The run's evaluation, checkpoints and seen items would be taken for those of this model.
+        let is_this_model =
+            || Card::read(out, &[self.algorithm.model()]).is_ok_and(|card| card.xxh3 == self.card.xxh3);
+        if out.join("run.json").exists() && !is_this_model() {
+            return Err(Error::Usage(format!(
+                "{}: this is the run directory of another model; save to another directory",
+                out.display()
+            )));
+        }
         write_model(
             out,
             (self.card.clone(), self.parent.clone()),
