@@ -119,6 +119,8 @@ pub struct RunState {
     /// The seconds and epochs of the last progress event since the last evaluation.
     pub(crate) progress: Option<(f64, f64)>,
     pub(crate) status: Status,
+    /// The epochs after which the run last ended and saved its model.
+    saved_epochs: Option<usize>,
     /// Descriptions of all events except evaluations and progress.
     pub(crate) log: Vec<String>,
     /// The names of all metrics that were ever evaluated.
@@ -334,6 +336,7 @@ impl RunState {
             Event::Ended { reason, outcome } => {
                 self.log.push(format!("epoch {}: ended by {}", outcome.epochs, stop_reason_text(&reason)));
                 self.evaluation_seconds = outcome.evaluation_seconds;
+                self.saved_epochs = Some(outcome.epochs);
                 self.status = Status::Ended(outcome);
             }
         }
@@ -424,12 +427,16 @@ impl RunState {
         }
     }
 
-    /// Returns warnings about invalid or incomplete lines in the event log, and about the invalid worker timings that
-    /// have been used so far.
+    /// Returns warnings about invalid or incomplete lines in the event log, about the invalid worker timings that
+    /// have been used so far, and about a saved model that is older than the metrics.
     pub(crate) fn log_warnings(&self) -> Vec<String> {
         let mut warnings = self.damage.warnings(EVENTS);
         warnings.extend(self.snapshots.iter().find(|snapshot| snapshot.is_known_invalid()).map(|snapshot| {
             format!("{EVENTS}: skipped invalid worker timings, starting at epoch {}", snapshot.at.epochs)
+        }));
+        let outdated = self.saved_epochs.filter(|_| !matches!(self.status, Status::Ended(_)));
+        warnings.extend(outdated.map(|epochs| {
+            format!("the saved model and its evaluation date from epoch {epochs}, because the resumed run has not saved its own")
         }));
         warnings
     }
