@@ -390,11 +390,31 @@ fn resume_keeps_the_options_of_the_latest_resume() {
     let dir = TestDir::new();
     dir.run_line(&format!("{MF} --epochs 6 --out whole")).assert_exit(0);
     dir.run_line(&format!("{MF} --epochs 2 --checkpoint-epochs 1 --out o")).assert_exit(0);
-    for flags in ["--epochs 6 --checkpoint-epochs 0", ""] {
-        dir.run_line(&format!("train --out o --resume {flags}")).assert_exit(0);
-        assert!(!has_checkpoint(&dir, "o", 3));
-        assert_eq!(dir.model("o"), dir.model("whole"), "{flags}");
-    }
+    dir.run_line("train --out o --resume --epochs 6 --checkpoint-epochs 0 --checkpoint-seconds 0")
+        .assert_exit(0);
+    assert!(!has_checkpoint(&dir, "o", 3));
+    dir.run_line("train --out o --resume").assert_exit(0);
+    assert_eq!(dir.model("o"), dir.model("whole"));
+}
+
+#[test]
+fn a_finished_resume_leaves_no_earlier_checkpoint_to_go_back_to() {
+    let dir = TestDir::new();
+    dir.run_line(&format!("{MF} --epochs 2 --checkpoint-epochs 1 --out o")).assert_exit(0);
+    dir.run_line("train --out o --resume --epochs 6 --checkpoint-epochs 0").assert_exit(0);
+    dir.run_line("train --out o --resume --epochs 4").assert_exit(2).assert_error(&["epochs-000006"]);
+}
+
+#[test]
+fn show_says_that_the_model_is_older_than_a_killed_resume() {
+    let dir = TestDir::new();
+    dir.run_line(&format!("{MF} --epochs 2 --checkpoint-epochs 1 --out o")).assert_exit(0);
+    let has_warning = || dir.run_line("show o").assert_exit(0).out.contains("date from epoch 2");
+    assert!(!has_warning());
+    let mut running = dir.start_line(&format!("train --out o --resume --epochs 100000 {SLOW_FLAGS}"));
+    running.wait_for("a checkpoint", |_| has_checkpoint(&dir, "o", 3).then_some(()));
+    assert!(kill_run(running).is_ok());
+    assert!(has_warning());
 }
 
 #[test]

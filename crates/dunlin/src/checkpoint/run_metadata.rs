@@ -75,8 +75,8 @@ impl RunMetadata {
 /// Returns the run that last started in the directory `run_dir`, with migrated settings, or `None` if there is none. `models`
 /// lists the known models.
 ///
-/// Every resume rewrites `run.json`, so the options in the newest checkpoint may be older. It supplies only the settings, which
-/// cannot change, unless that file is missing or damaged.
+/// Every resume rewrites `run.json`, so the options in the newest checkpoint may be older. They are used if that file is
+/// missing or damaged. A checkpoint in an old format also supplies the settings, whose migration depends on that format.
 ///
 /// # Errors
 /// Returns the errors of [`RunMetadata::read`].
@@ -85,7 +85,8 @@ pub fn previous_run(run_dir: &Path, models: &[Model]) -> Result<Option<Run>> {
     let Some(manifest) = checkpoint::try_newest_manifest(run_dir)? else { return latest };
     let saved = with_migrated_settings(&manifest.run, models, manifest.is_old());
     Ok(Some(match latest {
-        Ok(Some(latest)) => Run { settings: saved.settings, ..latest },
+        Ok(Some(latest)) if manifest.is_old() => Run { settings: saved.settings, ..latest },
+        Ok(Some(latest)) => latest,
         Ok(None) | Err(Error::Damaged(_)) => saved,
         Err(error) => return Err(error),
     }))

@@ -513,10 +513,13 @@ impl<'a> Worker<'a> {
         Ok(Decision { stop_reason: stop_reason.map(String::from), checkpoint, ..Decision::default() })
     }
 
-    /// Returns false for a short run, unless the user has requested checkpoints.
+    /// Returns false for a short run, unless the user has requested checkpoints. An earlier checkpoint must not remain the
+    /// latest either, because a resume would go back to it and replace the finished model.
     fn wants_final_checkpoint(&self) -> bool {
         let (policy, seconds) = (&self.state.run.checkpoint, self.state.position.seconds);
-        policy.is_explicit() || policy.seconds.is_some_and(|interval| seconds >= interval)
+        let Position { epochs, clock, .. } = self.checkpointer.last_started();
+        let has_earlier = (epochs, clock) != (0, 0);
+        policy.is_explicit() || policy.seconds.is_some_and(|interval| has_earlier || seconds >= interval)
     }
 
     /// Returns the exact evaluation of the final model. The latest one is reused unless it is an estimate. There is none
