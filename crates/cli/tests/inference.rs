@@ -208,7 +208,11 @@ fn positions_from_training_do_not_override_the_names_of_new_columns() {
     for line in
         ["predict m new.csv", "eval m new.csv", "recommend m --new new.csv", "train --from m --train new.csv"]
     {
-        dir.run_line(line).assert_exit(2).assert_error(&["new.csv", "user in column 1", "--columns"]);
+        dir.run_line(line).assert_exit(2).assert_error(&[
+            "new.csv",
+            "column 1 would be the user",
+            "--columns",
+        ]);
         stdout(&dir, &format!("{line} --columns user=user,item=item"));
     }
     assert_eq!(
@@ -227,6 +231,36 @@ fn unrecognized_column_names_may_have_the_training_order_or_the_standard_one() {
         dir.write("new.csv", ratings_table(header, columns));
         assert_eq!(stdout(&dir, "predict m new.csv"), expected, "{columns}");
     }
+}
+
+#[test]
+fn columns_keep_their_roles_if_a_name_or_the_width_changes() {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("ware,kunde,note\n", "iur"));
+    stdout(&dir, "train mf --train train.csv --columns user=kunde,item=ware,rating=note --epochs 3 --out m");
+    let expected = stdout(&dir, "eval m train.csv --json");
+    for (header, columns) in [("ware,x,note\n", "iur"), ("note,x,kunde\n", "riu"), ("", "iurr")] {
+        dir.write("new.csv", ratings_table(header, columns));
+        assert_eq!(stdout(&dir, "eval m new.csv --json"), expected, "{header}");
+    }
+    // Both orders have known IDs here, so the choice is a guess.
+    dir.write("new.csv", "a,b\n1,2\n");
+    for line in ["predict m new.csv", "recommend m 1 --seen new.csv"] {
+        let output = dir.run_line(line).assert_exit(0);
+        assert!(output.err.contains("assumed to be user=0,item=1"), "{output}");
+    }
+}
+
+#[test]
+fn an_inherited_position_does_not_select_timestamps() {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("", "uir"));
+    stdout(&dir, "train mf --train train.csv --columns user=0,item=1,rating=2 --epochs 3 --out m");
+    dir.write("plain.csv", "1,2,3\n").write("new.csv", "user,item,timestamp,rating\n1,2,1700000000,3\n");
+    assert_eq!(stdout(&dir, "eval m new.csv --json"), stdout(&dir, "eval m plain.csv --json"));
+    dir.write("new.csv", "user,item,timestamp\n1,2,1700000000\n");
+    assert_eq!(stdout(&dir, "predict m new.csv"), stdout(&dir, "predict m plain.csv"));
+    dir.run_line("eval m new.csv").assert_exit(2);
 }
 
 #[test]
@@ -249,7 +283,10 @@ fn the_position_of_the_label_does_not_select_an_ignored_column() {
     dir.write("train.csv", "a,y,flag\n1,0,1\n2,0,1\n8,1,0\n9,1,0\n");
     stdout(&dir, "train logistic --train train.csv --label 1 --ignore flag --out m");
     dir.write("unlabeled.csv", "a,flag\n1,1\n9,0\n").write("renamed.csv", "a,z\n1,0\n9,1\n");
-    dir.run_line("eval m unlabeled.csv").assert_exit(2).assert_error(&["without a label"]);
+    dir.write("bare.csv", "1,1\n9,0\n");
+    for file in ["unlabeled.csv", "bare.csv"] {
+        dir.run_line(&format!("eval m {file}")).assert_exit(2).assert_error(&["without a label"]);
+    }
     let output = dir.run_line("eval m renamed.csv --json").assert_exit(0);
     assert!(output.err.contains("the label is column 1, \"z\""), "{output}");
     assert_eq!(output.json()["metrics"]["test_accuracy"], 1.0);

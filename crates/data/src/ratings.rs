@@ -18,6 +18,7 @@ mod columns;
 mod ids;
 mod layout;
 mod lookup;
+mod matching;
 #[cfg(test)]
 mod tests;
 pub(crate) mod typed;

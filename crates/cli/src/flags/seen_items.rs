@@ -5,6 +5,7 @@ use dunlin::data::Batches;
 use dunlin::model::Predictor;
 use dunlin::{Error, Result};
 use dunlin_models::recommend::{no_ratings, original_batches, seen_batches};
+use dunlin_runtime::train::log_data_warnings;
 use std::path::Path;
 
 /// Options that select the items to exclude.
@@ -27,7 +28,7 @@ impl SeenItemsArgs {
 
     /// Reads the pairs that recommendations exclude, including those that were added after training.
     pub(crate) fn read_all(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
-        self.read_or(run, predictor, || seen_batches(run, predictor, None))
+        self.read_or(run, predictor, || Ok(seen_batches(run, predictor, None)?.0))
     }
 
     fn read_or(
@@ -44,7 +45,12 @@ impl SeenItemsArgs {
                 Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
                 other => other,
             }),
-            files => seen_batches(run, predictor, Some(&files.join("\n"))),
+            files => {
+                let source = files.join("\n");
+                let (ratings, notes) = seen_batches(run, predictor, Some(&source))?;
+                log_data_warnings(&source, &notes);
+                Ok(ratings)
+            }
         }
     }
 }

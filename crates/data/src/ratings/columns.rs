@@ -14,7 +14,7 @@ pub(super) const ROLES: [&str; 4] = ["user", "item", "rating", "time"];
 pub(super) const USER: usize = 0;
 pub(super) const ITEM: usize = 1;
 pub(super) const RATING: usize = 2;
-const TIME: usize = 3;
+pub(super) const TIME: usize = 3;
 
 /// The conventional column names of each role, normalized, in order of precedence.
 const KNOWN_NAMES: [&[&str]; 4] = [
@@ -397,7 +397,7 @@ pub(super) fn requested_columns(
 
 /// Returns whether all values of a column are integer Unix timestamps, in seconds or milliseconds, from about
 /// 1985 to 2100.
-fn looks_like_timestamps(rows: &[Row], position: usize, dialect: &Dialect) -> bool {
+pub(super) fn looks_like_timestamps(rows: &[Row], position: usize, dialect: &Dialect) -> bool {
     let is_time = |value: f64| {
         value.fract() == 0.0 && ((5e8..4.2e9).contains(&value) || (5e11..4.2e12).contains(&value))
     };

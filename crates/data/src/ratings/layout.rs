@@ -2,19 +2,18 @@
 //! detection, so the training schema resolves any ambiguity.
 
 use super::columns::{
-    ABSENT, ColumnPositions, ITEM, RATING, ROLES, USER, assign_roles_by_name, column_names, detect_columns,
-    is_identifier, requested_columns,
+    ABSENT, ColumnPositions, RATING, ROLES, TIME, assign_roles_by_name, column_names, is_identifier,
+    requested_columns,
 };
+use super::matching::{NewFile, count_known, find_training_columns, training_positions};
+use crate::Schema;
 use crate::collective::Group;
-use crate::column_lookup;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::multi_file::include_leading_rows;
-use crate::options::NO_COLUMN;
 use crate::reader::{Purpose, Reader};
-use crate::{Names, ReadOptions, Schema};
-use dunlin_error::{Error, Result};
-use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, parse_number, rows, sniff};
+use dunlin_error::Result;
+use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
 
 /// The number of rows that the layout is inferred from.
 const SAMPLE_ROWS: usize = 200;
@@ -59,7 +58,8 @@ impl Layout {
         let training_schema = reader.schema.unwrap_or(&empty);
         let training_decimals =
             training_decimal_comma(reader).filter(|_| reader.options.decimal_comma.is_none());
-        let mut columns = find_columns(file, &dialect, sample, (reader, group), training_schema)?;
+        let mut columns =
+            NewFile { file, dialect: &dialect, sample, reader, group, training_schema }.find_columns()?;
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, training_schema) {
             let name = &columns.rating;
@@ -145,8 +145,12 @@ fn missing_counts_warning(
     training_schema: &Schema,
 ) -> Option<String> {
     let expected = training_schema.columns.get(training_positions(training_schema)[RATING]?)?;
+    let time = assign_roles_by_name(&dialect.names, [None; 4])[TIME];
     let is_new = |(position, name): &(usize, &String)| {
-        !name.is_empty() && !columns.by_role.contains(position) && !training_schema.columns.contains(name)
+        !name.is_empty()
+            && time != Some(*position)
+            && !columns.by_role.contains(position)
+            && !training_schema.columns.contains(name)
     };
     let (_, candidate) = dialect.names.iter().enumerate().find(is_new)?;
     let lacks_counts = columns.by_role[RATING] == ABSENT
@@ -163,30 +167,6 @@ fn training_decimal_comma(reader: Reader) -> Option<bool> {
 
 fn decimals(is_comma: bool) -> Decimals {
     if is_comma { Decimals::Comma } else { Decimals::Point }
-}
-
-/// Returns the positions of the user, the item and the rating in the training file.
-fn training_positions(training_schema: &Schema) -> [Option<usize>; 3] {
-    [USER, ITEM, RATING].map(|role| {
-        training_schema.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, position)| *position)
-    })
-}
-
-/// Returns the positions in `names` of the training file's user, item and rating columns.
-fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<usize>; 3] {
-    training_positions(training_schema).map(|position| {
-        let position = position?;
-        let is_name = |name: &&String| training_schema.header == Some(true) || **name != position.to_string();
-        let training_name = training_schema.columns.get(position).filter(is_name)?;
-        column_lookup::by_name(names, training_name)
-    })
-}
-
-/// Returns how many of `users` and `items` occur in the training data, whose IDs only rank 0 has.
-fn count_known((reader, group): (Reader, Group), [users, items]: [Vec<&str>; 2]) -> Result<usize> {
-    let count =
-        |names: &Names| names.find_rows(users).into_iter().chain(names.find_columns(items)).flatten().count();
-    group.compute_on(0, || Ok(reader.training_names().or(reader.parent).map_or(0, count)))
 }
 
 /// Detects the dialect. If all fields are text, only the training data can distinguish a header from a first
@@ -219,141 +199,4 @@ fn detect_dialect(
     let is_row = (training_schema.header == Some(false) && first.len() == 2)
         || count_known((reader, group), [fields(), fields()])? > 0;
     Ok(if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected })
-}
-
-/// Finds the user, item and rating columns. They are those of the training file if this file has them and the
-/// options name no others. Otherwise they are detected as for a training file.
-fn find_columns(
-    file: &str,
-    dialect: &Dialect,
-    sample: &[Row],
-    (reader, group): (Reader, Group),
-    training_schema: &Schema,
-) -> Result<ColumnPositions> {
-    let options = reader.options;
-    let may_lack_rating = !reader.is_training() || options.is_implicit_feedback();
-    let infer = |roles: &[&str]| {
-        let columns =
-            options.columns.iter().filter(|(role, _)| roles.contains(&role.as_str())).cloned().collect();
-        detect_columns(file, dialect, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
-    };
-    let mut inferred = detect_columns(file, dialect, sample, options, may_lack_rating);
-    if reader.purpose == Purpose::Prediction {
-        inferred = inferred.or_else(|error| infer(&ROLES[..2]).map_err(|_| error));
-    }
-    let positions @ [Some(user), Some(item), rating] = training_positions(training_schema) else {
-        return inferred;
-    };
-    let matches_training = |requested: [Option<usize>; 4]| {
-        requested.iter().zip(positions).all(|(requested, position)| {
-            requested.is_none_or(|requested| requested == position.unwrap_or(ABSENT))
-        })
-    };
-    if !requested_columns(file, &training_schema.columns, options).is_ok_and(matches_training) {
-        return inferred;
-    }
-    // A new model stores the options that it inherits, so they must fit its own header.
-    if reader.parent.is_some() && !dialect.names.is_empty() {
-        requested_columns(file, &dialect.names, options)?;
-    }
-    // The options describe the training file, whose column names this file may lack. `rating=none` fits any file.
-    let kept_roles = if rating.is_none() { &ROLES[RATING..=RATING] } else { &[] };
-    let inferred = inferred.or_else(|error| infer(kept_roles).map_err(|_| error));
-    let in_training = find_training_columns(&dialect.names, training_schema);
-    let conventional = assign_roles_by_name(&dialect.names, [None; 4]);
-    // A header that identifies neither ID says no more about their order than none. A new model stores its own names.
-    let names_ids = in_training[..=ITEM].iter().chain(&conventional[..=ITEM]).any(Option::is_some);
-    let uses_header = !dialect.names.is_empty() && (names_ids || reader.parent.is_some());
-    let by_role = match (in_training, rating) {
-        ([Some(user), Some(item), named_rating], _) => {
-            let renamed = || {
-                rating.and(assign_roles_by_name(&dialect.names, [Some(user), Some(item), None, None])[RATING])
-            };
-            [user, item, named_rating.or_else(renamed).unwrap_or(ABSENT)]
-        }
-        _ if uses_header => {
-            check_inherited_positions(file, &dialect.names, conventional, options, &inferred)?;
-            return inferred;
-        }
-        _ if dialect.width == training_schema.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
-        (_, Some(rating))
-            if dialect.width + 1 == training_schema.columns.len()
-                && reader.purpose == Purpose::Prediction =>
-        {
-            [user - usize::from(user > rating), item - usize::from(item > rating), ABSENT]
-        }
-        _ => return inferred,
-    };
-    let column = |position: usize| {
-        sample.iter().filter_map(|row| row.fields.get(position)).map(String::as_str).collect()
-    };
-    let known_id_count =
-        |by_role: [usize; 3]| count_known((reader, group), [column(by_role[USER]), column(by_role[ITEM])]);
-    let has_only_text = |fields: Vec<&str>| {
-        !fields.is_empty() && fields.iter().all(|field| parse_number(field, dialect.decimals).is_none())
-    };
-    // A file without a header may use the standard column order instead of that of the training file. The
-    // order under which more of its IDs are known wins.
-    let prefers_inferred = match &inferred {
-        Ok(other) if other.by_role == by_role => true,
-        // Training data may add counts that the parent's lacked.
-        Ok(other) if uses_header => {
-            reader.parent.is_some() && by_role == [other.by_role[USER], other.by_role[ITEM], ABSENT]
-        }
-        Ok(_) if reader.parent.is_some() && has_only_text(column(by_role[RATING])) => true,
-        Ok(other) => {
-            let [standard, as_in_training] = [known_id_count(other.by_role)?, known_id_count(by_role)?];
-            // Training data has new IDs, so only an order without any known one can be ruled out.
-            if reader.parent.is_some() && (standard == 0) == (as_in_training == 0) {
-                return Err(ambiguous_order_error(file, by_role, other.by_role));
-            }
-            standard > as_in_training
-        }
-        Err(_) => false,
-    };
-    if prefers_inferred || (by_role[RATING] == ABSENT && !may_lack_rating) {
-        return inferred;
-    }
-    let rating = dialect.names.get(by_role[RATING]).cloned().unwrap_or_default();
-    Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark: None })
-}
-
-/// Checks that no position in `options`, which describe the training file, has selected a column that has the
-/// `conventional` name of another role.
-fn check_inherited_positions(
-    file: &str,
-    names: &[String],
-    conventional: [Option<usize>; 4],
-    options: &ReadOptions,
-    inferred: &Result<ColumnPositions>,
-) -> Result<()> {
-    let Ok(ColumnPositions { by_role, .. }) = inferred else { return Ok(()) };
-    for (role, position) in by_role.iter().enumerate() {
-        let is_positional = options
-            .rating_columns()
-            .any(|(name, value)| name == ROLES[role] && value.parse() == Ok(*position));
-        let named_role = conventional.iter().position(|named| *named == Some(*position));
-        if let Some(other) =
-            named_role.filter(|other| is_positional && *other != role && conventional[role].is_some())
-        {
-            return Err(Error::Usage(format!(
-                "{file}: the training data has the {} in column {position}, but here that is {:?}, which looks like the {}; \
-                 name the columns with --columns user=NAME,item=NAME",
-                ROLES[role], names[*position], ROLES[other]
-            )));
-        }
-    }
-    Ok(())
-}
-
-fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {
-    let [parent, standard] = [parent, standard].map(|positions| {
-        let [user, item, rating] = positions
-            .map(|position| if position == ABSENT { NO_COLUMN.into() } else { position.to_string() });
-        format!("user={user},item={item},rating={rating}")
-    });
-    Error::Usage(format!(
-        "{file}: the order of the columns is unclear; add a header, or use --columns {parent} for the parent's order or \
-         --columns {standard} for the standard one"
-    ))
 }

@@ -3,8 +3,8 @@
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
-    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, locate_source,
-    oldest_first,
+    Batches, Block, Contents, Data, Notes, PairChecksum, PairHasher, ReadOptions, Reader, Schema,
+    locate_source, oldest_first,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::RatingsOrigin;
@@ -30,17 +30,18 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
     read_in_memory(run, saved, source, Appended::Accept)
 }
 
-/// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`.
+/// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`. Also returns
+/// the notes on `source`.
 ///
 /// # Errors
 /// Fails like [`training_ratings`].
-pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<Batches> {
+pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<(Batches, Notes)> {
     read_batches(run, predictor, source, Appended::Accept)
 }
 
 fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {
     let template = no_ratings(saved);
-    let ratings = read_history(run, saved, source, &template, None, appended)?;
+    let (ratings, _) = read_history(run, saved, source, &template, None, appended)?;
     Ok(Data { blocks: vec![ratings.load(0)?.into_owned()], ..template })
 }
 
@@ -49,7 +50,7 @@ fn read_batches(
     predictor: &Predictor,
     source: Option<&str>,
     appended: Appended,
-) -> Result<Batches> {
+) -> Result<(Batches, Notes)> {
     read_history(
         run,
         predictor.model(),
@@ -73,7 +74,7 @@ pub fn original_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
 /// # Errors
 /// Fails like [`original_ratings`].
 pub fn original_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
-    read_batches(run, predictor, None, Appended::Reject)
+    Ok(read_batches(run, predictor, None, Appended::Reject)?.0)
 }
 
 /// The treatment of ratings that were added to the training data after training.
@@ -104,6 +105,7 @@ impl Generation {
 }
 
 /// Reads `source`, or else the training data, into the blocks of `template`, within the limits of any `predictor`.
+/// Only `source` has notes, because training has reported those of its data.
 fn read_history(
     run: &Path,
     saved: &SavedModel,
@@ -111,16 +113,15 @@ fn read_history(
     template: &Data,
     predictor: Option<&Predictor>,
     appended: Appended,
-) -> Result<Batches> {
-    let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data| -> Result<Batches> {
+) -> Result<(Batches, Notes)> {
+    let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data| {
         // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options.clone() };
         let reader = Reader::new(&options).for_evaluation(template, schema);
-        let (ratings, _) = match predictor {
-            Some(predictor) => predictor.read(reader, source)?,
-            None => reader.read_batches(source, None)?,
-        };
-        Ok(ratings)
+        match predictor {
+            Some(predictor) => predictor.read(reader, source),
+            None => reader.read_batches(source, None),
+        }
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
@@ -139,7 +140,7 @@ fn read_history(
             continue;
         }
         let read_training_data = |files: &str, template: &Data| {
-            read(files, options, schema, template).map_err(|error| {
+            read(files, options, schema, template).map(|(ratings, _)| ratings).map_err(|error| {
                 Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
             })
         };
@@ -174,7 +175,7 @@ fn read_history(
     if let Some(file) = reused.filter(|_| generations.iter().any(|generation| generation.pairs.is_none())) {
         check_not_replaced(file, saved, &ratings)?;
     }
-    Ok(ratings)
+    Ok((ratings, Notes::default()))
 }
 
 fn checksum(ratings: &Batches, hasher: &PairHasher) -> Result<PairChecksum> {

@@ -124,6 +124,13 @@ impl Columns<'_> {
                 .iter_mut()
                 .filter(|role| matches!(role, Role::Label | Role::Weight))
                 .for_each(|role| *role = Role::Skip);
+        } else if let Some(name) = &names.weight
+            && plan.unknown_columns > 0
+            && !plan.roles.contains(&Role::Weight)
+        {
+            plan.remarks.push(format!(
+                "the table has no column {name:?}, so its rows have no weights; --weight selects another"
+            ));
         }
         Ok(plan)
     }
@@ -240,9 +247,7 @@ impl Columns<'_> {
         // The requested label is now inherited, or one of the tables has no header.
         let is_unassigned = |position: &usize| plan.roles[*position] == Role::Skip;
         // A position may select the label under a new name, but not a column that training has ignored.
-        let may_be_label = |position: &usize| {
-            self.dialect.names.is_empty() || !self.is_training_column(*position, training_data)
-        };
+        let may_be_label = |position: &usize| !self.is_training_column(*position, training_data);
         let candidates = [requested, in_training].into_iter().flatten();
         let named = candidates
             .clone()
