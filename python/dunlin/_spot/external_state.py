@@ -190,3 +190,11 @@ def _is_installed(package: str) -> bool:
 
 def mentioned_names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*(mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def mentioned_strings(constant: object) -> set[str]:
+    """Returns the string literals and the keywords of calls in code objects."""
+    parts = constant.co_consts if isinstance(constant, CodeType) else constant
+    if isinstance(parts, tuple):
+        return set[str]().union(*map(mentioned_strings, parts))
+    return {constant} if isinstance(constant, str) else set()

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from .buffers import buffers_of
 from .codec import is_dense
 from .dataset_digest import scan
-from .external_state import ExternalState, mentioned_names, preserved
+from .external_state import ExternalState, mentioned_names, mentioned_strings, preserved
 from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
 from .optimizers import changed_names, plain_values, schedule_parts
@@ -228,10 +228,11 @@ def _lr(scheduler: Any, offset: int) -> object:
 def _scheduler_settings(scheduler: Any) -> object:
     """Describes the attributes that a step may read, since `_lr` skips most steps and so can miss a milestone.
 
-    These are the ones that `step`, or a function that it calls, mentions. Others may be for logging.
+    These are the ones that `step`, or a function that it calls, mentions. Others may be for logging. The same goes for
+    the string keys of a dictionary, such as a configuration.
     """
     names, classes = {"step"}, list(map(vars, type(scheduler).__mro__))
-    pending, seen = [scope.get("step") for scope in classes], set[object]()
+    pending, seen = [scope.get("step") for scope in classes], set[FunctionType]()
     for member in pending:
         function = member.fget if isinstance(member, property) else member
         if isinstance(function, FunctionType) and function not in seen:
@@ -240,7 +241,16 @@ def _scheduler_settings(scheduler: Any) -> object:
             pending += [scope.get(name) for scope in [function.__globals__, *classes] for name in mentioned]
             pending.append(vars(function).get("__wrapped__"))
     names -= {"_last_lr"}  # `get_last_lr` returns this list to the script, and a step replaces it
-    return {name: _summary(getattr_static(scheduler, name, None)) for name in names}
+    keys = names | mentioned_strings(tuple(function.__code__ for function in seen))
+
+    def describe(value: object) -> object:
+        if isinstance(value, Mapping):
+            return [
+                (_summary(key), describe(it)) for key, it in value.items() if not isinstance(key, str) or key in keys
+            ]
+        return _summary(value)
+
+    return {name: describe(getattr_static(scheduler, name, None)) for name in names}
 
 
 def _is_data(path: str) -> bool:
@@ -309,6 +319,8 @@ def _summary(value: object) -> object:
         return list(map(_summary, value))
     if isinstance(value, np.ndarray):
         return value.tobytes()
+    if isinstance(value, float | np.floating):
+        return float(value).hex()  # NaN must equal itself
     if isinstance(value, set):
         return frozenset(value)
     return value if isinstance(value, Number | str | range | FunctionType) else None

@@ -19,7 +19,6 @@ from functools import cached_property, partial
 from inspect import isfunction, unwrap
 from itertools import accumulate, cycle, islice, pairwise
 from math import hypot, isfinite, sqrt
-from types import CodeType
 from typing import Any, cast
 
 import numpy as np
@@ -33,6 +32,7 @@ from . import fused_adam
 from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
 from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
+from .external_state import mentioned_strings
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
@@ -691,19 +691,12 @@ def _recording_entries(model: Model, optimizer: Optimizer) -> Iterator[None]:
     """Adds the entries of the state that a new optimizer has created, or writes within the context, to `model`."""
     initial = state_summaries(optimizer)
     # The script may have added initial entries too, so only those count that the optimizer's methods mention.
-    methods = [unwrap(it) for kind in type(optimizer).__mro__ for it in vars(kind).values() if isfunction(it)]
-    mentioned = _strings(tuple(method.__code__ for method in methods if isfunction(method)))
+    classes = [kind for kind in type(optimizer).__mro__ if kind is not Optimizer]
+    methods = [unwrap(it) for kind in classes for it in vars(kind).values() if isfunction(it)]
+    mentioned = mentioned_strings(tuple(method.__code__ for method in methods if isfunction(method)))
     model.optimizer_entries.update(name for name, _ in initial.values() if name in mentioned)
     yield
     model.optimizer_entries.update(filter(None, changed_entries(initial, state_summaries(optimizer)).values()))
-
-
-def _strings(constant: object) -> set[str]:
-    """Returns the string literals and the keywords of calls in code objects."""
-    parts = constant.co_consts if isinstance(constant, CodeType) else constant
-    if isinstance(parts, tuple):
-        return set[str]().union(*map(_strings, parts))
-    return {constant} if isinstance(constant, str) else set()
 
 
 def _swaps_weights(optimizer: Any) -> bool:

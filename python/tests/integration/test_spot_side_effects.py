@@ -353,6 +353,44 @@ def test_a_callback_may_read_label_and_reload_the_scheduler():
     assert parts[0].calls == plain_parts[0].calls
 
 
+class Polynomial(lr_scheduler.LRScheduler):
+    """A scheduler that shares its configuration with the script, and is NaN after its last step."""
+
+    def __init__(self, optimizer, config):
+        self.config = config
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        """Decays the rates."""
+        return [rate * np.power(1 - self.last_epoch / self.config["total"], 0.9) for rate in self.base_lrs]
+
+
+@pytest.mark.usefixtures("as_leader")
+def test_a_callback_may_change_only_the_unused_keys_of_a_schedulers_configuration():
+    program, config = classifier(micro_batches=1), {"total": 10, "best": 9.0}
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+
+    def react(progress):
+        config.update({"best": progress.loss} if progress.step == 1 else {"total": 20})
+
+    with pytest.raises(ValueError, match=r"a callback changed .*total.*the learning rate schedule"):
+        program.train(optimizer=optimizer, schedule=Polynomial(optimizer, config), callbacks=[react])
+
+
+def test_a_script_may_count_steps_in_the_state_of_sgd():
+    program = classifier(micro_batches=1)
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+    parameter, counts = next(program.model.parameters()), []
+    optimizer.state[parameter]["step"] = 0
+
+    def count(progress):
+        optimizer.state[parameter]["step"] += 1
+        counts.append(optimizer.state[parameter]["step"])
+
+    program.train(optimizer=optimizer, callbacks=[count], steps=3)
+    assert counts == [1, 2, 3]
+
+
 def test_one_process_applies_a_change_of_the_scheduler():
     (found, parts), (expected, plain_parts) = scheduled(), scheduled()
     found.train(callbacks=[lambda _: setattr(parts[1], "gamma", 0.5)])
