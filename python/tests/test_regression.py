@@ -57,12 +57,13 @@ def test_the_reported_error_is_that_of_held_out_rows(columns):
     assert metrics["cv_rmse"] == pytest.approx(rmse(held_out, y), rel=0.01)
 
 
-@pytest.mark.parametrize(("row", "weight"), [(77, 100), (5, 1e4), (0, 1e6)])
+@pytest.mark.parametrize(("row", "weight"), [(77, 100), (5, 1e4), (0, 1e6), (0, 1e16)])
 def test_one_heavy_row_does_not_choose_the_penalty(row, weight):
     X, y = load_diabetes(return_X_y=True)
     weights = np.where(np.arange(len(y)) == row, weight, 1)
     model = dunlin.train("lasso", (X, y, weights), set={"standardise": False})
-    assert rmse(model.predict(X), y) < 1.02 * rmse(LassoCV().fit(X, y, weights).predict(X), y)
+    expected = LassoCV().fit(X, y, weights.clip(max=1e6))  # It does not converge with larger weights.
+    assert rmse(model.predict(X), y) < 1.02 * rmse(expected.predict(X), y)
 
 
 @pytest.mark.parametrize(

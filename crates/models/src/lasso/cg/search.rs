@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of cross-validation folds.
 pub(super) const FOLDS: usize = 5;
-/// The share of the total weight below which a fold counts as empty, because its weight may be a rounding error.
+/// The share of the total weight below which the weight of a fold may be a rounding error.
 const MIN_FOLD_SHARE: f64 = 1e-12;
 /// The ratio of consecutive λs. The error of ridge regression changes more slowly with λ.
 const LASSO_RATIO: f64 = 0.75;
@@ -340,9 +340,12 @@ impl Search {
     /// single heavy row choose λ.
     fn held_out_error(&self) -> f64 {
         let total_weight = self.fits[0].total_weight;
-        let fold_error = |fit: &Fit| {
-            let weight = total_weight - fit.total_weight;
-            (weight > MIN_FOLD_SHARE * total_weight).then(|| fit.held_out_squared_error / weight)
+        // Beside a very heavy fold, the others' weights round to 0. The fit that holds it out has their sum.
+        let light_weight =
+            self.fits[1..].iter().map(|fit| fit.total_weight).fold(f64::MAX, f64::min) / (FOLDS - 1) as f64;
+        let fold_error = |fit: &Fit| match total_weight - fit.total_weight {
+            weight if weight > MIN_FOLD_SHARE * total_weight => Some(fit.held_out_squared_error / weight),
+            _ => (fit.held_out_squared_error > 0.0).then(|| fit.held_out_squared_error / light_weight),
         };
         let errors: Vec<f64> = self.fits[1..].iter().filter_map(fold_error).collect();
         errors.iter().sum::<f64>() / errors.len().max(1) as f64
