@@ -42,7 +42,8 @@ impl Run {
 
     /// Returns the current and the earlier values of the read options that differ from those of `previous`, as JSON.
     pub(crate) fn read_differences(&self, previous: &Run) -> Option<(String, String)> {
-        differences(&json!(self.read), &json!(previous.read))
+        let [current, earlier] = [self, previous].map(|run| serde_json::to_value(&run.read).ok());
+        differences(&current?, &earlier?)
     }
 }
 
