@@ -130,6 +130,9 @@ impl NewFile<'_> {
         let Some(role) = self.misplaced_role(named, columns.by_role) else { return inferred };
         let has_positions =
             self.reader.options.rating_columns().any(|(_, name)| name.parse::<usize>().is_ok());
+        if !has_positions && by_names.is_err() {
+            return by_names;
+        }
         // A user can pass the same positions on purpose, and a new model would store them.
         let may_replace = |other: &ColumnPositions| {
             self.misplaced_role(named, other.by_role).is_none()
