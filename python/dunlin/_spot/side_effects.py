@@ -2,39 +2,25 @@
 
 import warnings
 import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from copy import copy
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
-from inspect import getattr_static
-from itertools import product
-from numbers import Number
-from types import FunctionType, SimpleNamespace
 from typing import Any, cast
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from .buffers import buffers_of
-from .codec import is_dense
 from .dataset_digest import scan
-from .external_state import ExternalState, mentioned_names, mentioned_strings, preserved
 from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
+from .optimizer_summaries import changed_entries, state_summaries, summarize
 from .optimizers import changed_names, plain_values, schedule_parts
 from .reachable_state import ReachableState, changed_paths, sampled_values
+from .schedule_guard import keeping_schedule
 from .step_hooks import Guard, StepHooks, is_from_script
 from .unavailable import Unavailable
-
-#: The size up to which the containers that a schedule can reach are watched.
-_MAX_SCHEDULE_ITEMS = 1 << 10
-#: How far ahead of the current step a schedule is compared.
-_SCHEDULE_OFFSETS = (0, *(1 << power for power in range(20)))
-
-#: For each path in an optimizer's state: its name if it is an entry of a parameter, and a summary of its value.
-StateSummaries = dict[str, tuple[str | None, object]]
 
 
 def numeric_attributes(model: Model) -> dict[str, Any]:
@@ -100,7 +86,7 @@ class SideEffectGuard:
             tensors, attributes = _tensor_summaries(model), numeric_attributes(model)
             with (
                 self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext(),
-                _keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
+                keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
             ):
                 yield
             if name := _first_change(tensors, _tensor_summaries(model)):
@@ -184,75 +170,6 @@ class SideEffectGuard:
         return self._fingerprint is not None and self._fingerprint.has_other_samples(scan(self._model))
 
 
-@contextmanager
-def _keeping_schedule(culprit: str, parts: dict[str, Any], step: int) -> Iterator[None]:
-    """Raises `ValueError` if a change affects the schedule from `step` on, given its `schedule_parts`."""
-    # The search would not enter PyTorch's schedulers by itself.
-    attributes = [(name, vars(part)) for name, part in parts.items() if hasattr(part, "__dict__")]
-    find_state = partial(ExternalState, [*attributes, *parts.items()], boundaries=(Optimizer,))
-
-    def describe() -> dict[str, Any]:
-        results = {name: _scheduler_settings(part) for name, part in parts.items() if not callable(part)}
-        with preserved(find_state()), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch warns about `get_lr` outside of a step
-            for (name, part), offset in product(parts.items(), _SCHEDULE_OFFSETS):
-                with suppress(Exception):  # the schedule may have ended, or have no `get_lr`
-                    results[f"{name} {offset}"] = _summary(part(step + offset) if callable(part) else _lr(part, offset))
-        return results
-
-    watchers = list(find_state().watch(_MAX_SCHEDULE_ITEMS))
-    yield
-    if not (writes := [write for watcher in watchers for write in watcher.poll()]):
-        return
-    with ExitStack() as redo:
-        for write in writes:
-            redo.callback(write.assign, write.read())
-            write.assign(write.old)
-        before = describe()
-    if changed_paths(before, describe()):
-        raise ValueError(
-            f"{culprit} changed {', '.join(write.name for write in writes[:3])}, which affects the learning rate "
-            "schedule, but it runs only on the leader and workers would not see the change. Make the schedule depend "
-            "only on the step, or train in one process or with dunlin.join"
-        )
-
-
-def _lr(scheduler: Any, offset: int) -> object:
-    """Returns the result of `get_lr` for `offset` steps after the next one, which shows the variables that it reads."""
-    future, optimizer = copy(scheduler), scheduler.optimizer
-    future.optimizer = SimpleNamespace(**vars(optimizer) | {"param_groups": list(map(dict, optimizer.param_groups))})
-    future.last_epoch += 1 + offset
-    return future.get_lr()
-
-
-def _scheduler_settings(scheduler: Any) -> object:
-    """Describes the attributes that a step may read, since `_lr` skips most steps and so can miss a milestone.
-
-    These are the ones that `step`, or a function that it calls, mentions. Others may be for logging. The same goes for
-    the string keys of a dictionary, such as a configuration.
-    """
-    names, classes = {"step"}, list(map(vars, type(scheduler).__mro__))
-    pending, seen = [scope.get("step") for scope in classes], set[FunctionType]()
-    for member in pending:
-        function = member.fget if isinstance(member, property) else member
-        if isinstance(function, FunctionType) and function not in seen:
-            seen.add(function)
-            names |= (mentioned := mentioned_names(function.__code__))
-            pending += [scope.get(name) for scope in [function.__globals__, *classes] for name in mentioned]
-            pending.append(vars(function).get("__wrapped__"))
-    names -= {"_last_lr"}  # `get_last_lr` returns this list to the script, and a step replaces it
-    keys = names | mentioned_strings(tuple(function.__code__ for function in seen))
-
-    def describe(value: object) -> object:
-        if isinstance(value, Mapping):
-            return [
-                (_summary(key), describe(it)) for key, it in value.items() if not isinstance(key, str) or key in keys
-            ]
-        return _summary(value)
-
-    return {name: describe(getattr_static(scheduler, name, None)) for name in names}
-
-
 def _is_data(path: str) -> bool:
     return path.startswith(("dataset", "collate"))
 
@@ -280,47 +197,8 @@ def _members(optimizer: Optimizer) -> list[list[int]]:
 
 def _settings(optimizer: Optimizer) -> dict[str, Any]:
     return {
-        f"param_groups[{index}][{name!r}]": _summary(value)
+        f"param_groups[{index}][{name!r}]": summarize(value)
         for index, group in enumerate(optimizer.param_groups)
         for name, value in group.items()
         if name not in ("params", "param_names")
     }
-
-
-def state_summaries(optimizer: Optimizer, by_entry: bool = True) -> StateSummaries:
-    """Describes the state of an optimizer. Unless it does so `by_entry`, the state of a parameter is one value."""
-    paths = {
-        parameter: f"state[param_groups[{index}]['params'][{position}]]"
-        for index, group in enumerate(optimizer.param_groups)
-        for position, parameter in enumerate(group["params"])
-    }
-    summaries: StateSummaries = {}
-    for key, value in optimizer.state.items():
-        path = paths.get(key) or (f"state[tensor #{id(key):x}]" if isinstance(key, Tensor) else f"state[{key!r}]")
-        if by_entry and isinstance(key, Tensor) and isinstance(value, dict):
-            summaries |= {f"{path}[{name!r}]": (name, _summary(entry)) for name, entry in value.items()}
-        elif key in paths or not isinstance(value, dict) or value:  # reading a missing key adds an empty dictionary
-            summaries[path] = None, _summary(value)
-    return summaries
-
-
-def changed_entries(old: StateSummaries, new: StateSummaries) -> dict[str, str | None]:
-    """Returns the name for each path that was added, changed or removed."""
-    return {path: (new.get(path) or old[path])[0] for path in changed_paths(old, new)}
-
-
-def _summary(value: object) -> object:
-    """Describes the plain data, dense tensors and functions in a value, in a way that is the same for a copy."""
-    if isinstance(value, Tensor):
-        return zlib.crc32(sampled_values(value)) if is_dense(value) else None
-    if isinstance(value, Mapping):
-        return [(_summary(key), _summary(item)) for key, item in value.items()]
-    if isinstance(value, list | tuple):
-        return list(map(_summary, value))
-    if isinstance(value, np.ndarray):
-        return value.tobytes()
-    if isinstance(value, float | np.floating):
-        return float(value).hex()  # NaN must equal itself
-    if isinstance(value, set):
-        return frozenset(value)
-    return value if isinstance(value, Number | str | range | FunctionType) else None

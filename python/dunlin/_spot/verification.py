@@ -40,10 +40,10 @@ from .loss_terms import Term
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, map_tensors, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
+from .optimizer_summaries import changed_entries, state_summaries
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
-from .side_effects import changed_entries, state_summaries
 from .step_hooks import describe_custom_code
 from .step_loss import can_check
 from .ties import trainable
