@@ -73,17 +73,17 @@ impl NewFile<'_> {
         // The options describe the training file, whose column names this file may lack. `rating=none` fits any file.
         let kept_roles = if rating.is_none() { &ROLES[RATING..=RATING] } else { &[] };
         let inferred = inferred.or_else(|error| self.detect(kept_roles, [None; 3]).map_err(|_| error));
-        let in_training = find_training_columns(&dialect.names, training_schema);
+        let same_names = find_training_columns(&dialect.names, training_schema);
         let named = assign_roles_by_name(
             &dialect.names,
-            [in_training[USER], in_training[ITEM], in_training[RATING], None],
+            [same_names[USER], same_names[ITEM], same_names[RATING], None],
         );
-        match (in_training, named) {
+        match (same_names, named) {
             ([Some(user), Some(item), _], _) => {
                 self.with_training_names([user, item, rating.and(named[RATING]).unwrap_or(ABSENT)], inferred)
             }
             (_, [None, None, ..]) => self.by_order([user, item, rating.unwrap_or(ABSENT)], inferred),
-            _ => self.with_other_names(named, inferred, self.detect(kept_roles, in_training)),
+            _ => self.with_other_names(named, inferred, self.detect(kept_roles, same_names)),
         }
     }
 
@@ -193,13 +193,13 @@ impl NewFile<'_> {
         let known = |by_role: [usize; 3]| {
             count_known((self.reader, self.group), [self.column(by_role[USER]), self.column(by_role[ITEM])])
         };
-        let (in_standard, in_training) = (known(standard)?, known(by_role)?);
+        let (standard_matches, training_matches) = (known(standard)?, known(by_role)?);
         // Training data has new IDs, so only an order without any known one can be ruled out.
-        if has_parent && (in_standard == 0) == (in_training == 0) {
+        if has_parent && (standard_matches == 0) == (training_matches == 0) {
             return Err(ambiguous_order_error(self.file, by_role, standard));
         }
-        let is_tie = in_training == in_standard;
-        let mut columns = match in_training > in_standard || is_tie && is_default {
+        let is_tie = training_matches == standard_matches;
+        let mut columns = match training_matches > standard_matches || is_tie && is_default {
             true => self.use_positions(by_role, inferred)?,
             false => inferred?,
         };

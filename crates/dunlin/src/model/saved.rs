@@ -199,7 +199,7 @@ impl SavedModel {
         // The run's evaluation, checkpoints and seen items would be taken for those of this model.
         let is_this_model =
             || Card::read(out, &[self.algorithm.model()]).is_ok_and(|card| card.xxh3 == self.card.xxh3);
-        if out.join("run.json").exists() && !is_this_model() {
+        if out.join(registry::RUN_METADATA).exists() && !is_this_model() {
             return Err(Error::Usage(format!(
                 "{}: this is the run directory of another model; save to another directory",
                 out.display()
