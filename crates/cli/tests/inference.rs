@@ -199,6 +199,14 @@ fn ratings_table(header: &str, columns: &str) -> String {
     format!("{header}{}", String::from_iter((0..300).map(line)))
 }
 
+/// Trains the model `m` on `train.csv`, which has unconventional names and the item before the user.
+fn with_item_first_model() -> TestDir {
+    let dir = TestDir::new();
+    dir.write("train.csv", ratings_table("ware,kunde,note\n", "iur"));
+    stdout(&dir, "train mf --train train.csv --columns user=kunde,item=ware,rating=note --epochs 3 --out m");
+    dir
+}
+
 #[test]
 fn positions_from_training_do_not_override_the_names_of_new_columns() {
     let dir = TestDir::new();
@@ -223,9 +231,7 @@ fn positions_from_training_do_not_override_the_names_of_new_columns() {
 
 #[test]
 fn unrecognized_column_names_may_have_the_training_order_or_the_standard_one() {
-    let dir = TestDir::new();
-    dir.write("train.csv", ratings_table("ware,kunde,note\n", "iur"));
-    stdout(&dir, "train mf --train train.csv --columns user=kunde,item=ware,rating=note --epochs 3 --out m");
+    let dir = with_item_first_model();
     let expected = stdout(&dir, "predict m train.csv");
     for (header, columns) in [("a,b\n", "iu"), ("a,b\n", "ui"), ("a,b,c\n", "iur"), ("a,b,c\n", "uir")] {
         dir.write("new.csv", ratings_table(header, columns));
@@ -235,9 +241,7 @@ fn unrecognized_column_names_may_have_the_training_order_or_the_standard_one() {
 
 #[test]
 fn columns_keep_their_roles_if_a_name_or_the_width_changes() {
-    let dir = TestDir::new();
-    dir.write("train.csv", ratings_table("ware,kunde,note\n", "iur"));
-    stdout(&dir, "train mf --train train.csv --columns user=kunde,item=ware,rating=note --epochs 3 --out m");
+    let dir = with_item_first_model();
     let expected = stdout(&dir, "eval m train.csv --json");
     for (header, columns) in [("ware,x,note\n", "iur"), ("note,x,kunde\n", "riu"), ("", "iurr")] {
         dir.write("new.csv", ratings_table(header, columns));

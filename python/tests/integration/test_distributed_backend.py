@@ -1247,15 +1247,20 @@ def test_the_replicas_are_averaged_before_a_reparametrization_is_removed():
     assert_identical([states[::2], states[1::2]])
 
 
+def warnings_at_the_end():
+    """Destroys the process group, and returns the warnings that this gives."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dist.destroy_process_group()
+    return [str(warning.message) for warning in caught]
+
+
 def end_with_a_replaced_parameter(steps, evaluates):
     model = mlp()
     train(DistributedDataParallel(model), sgd(model), map(batch, range(steps)))
     model.train(not evaluates)
     model[0].weight = nn.Parameter(model[0].weight.detach() * 2)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        dist.destroy_process_group()
-    return ["removed or replaced parameter 0.weight" in str(warning.message) for warning in caught]
+    return ["removed or replaced parameter 0.weight" in text for text in warnings_at_the_end()]
 
 
 def test_a_parameter_that_is_replaced_before_the_last_average_gives_a_warning():
@@ -1367,10 +1372,7 @@ def use_delta_weight(steps, evaluates):
     if evaluates:
         model.eval()
     inner[0].get_delta_weight("default")
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        dist.destroy_process_group()
-    return ["get_delta_weight(), before the last average" in str(warning.message) for warning in caught]
+    return ["get_delta_weight(), before the last average" in text for text in warnings_at_the_end()]
 
 
 def test_a_delta_weight_averages_nothing_and_is_a_warning_if_it_misses_the_last_average():
