@@ -296,7 +296,13 @@ impl Algorithm for Mf {
     /// run has too few. Under `rotation` one clock suffices, because only one lane holds a row at a time.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if self.config.solver == Solver::Als {
-            als::check_exclusive_items(data.lanes, self.rotates)?;
+            if data.lanes > 1 && !self.rotates {
+                return Err(Error::Usage(
+                    "mf: solver=als with several lanes requires exclusive access to item rows; use \
+                     --strategy rotation, or --lanes 1"
+                        .into(),
+                ));
+            }
             return Ok(1);
         }
         let has_item_trend = item_trend::is_strong(data, self.items, self.rating_count, self.mean)?;
@@ -373,7 +379,6 @@ impl Algorithm for Mf {
         }
         let local = local.unwrap_or_default();
         if self.config.solver == Solver::Als {
-            als::check_exclusive_items(unit.lanes, unit.visits > 1)?; // `Serial` does not rotate, whatever its strategy.
             self.als_begin(ratings, params);
         }
         Ok(local)

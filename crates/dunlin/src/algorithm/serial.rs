@@ -6,7 +6,7 @@
 
 use super::visits::visits_in_clock;
 use crate::Sums;
-use crate::algorithm::{Algorithm, Measured, Plan, Survey, TrainingContext, Unit};
+use crate::algorithm::{Algorithm, Measured, Plan, StrategyKind, Survey, TrainingContext, Unit};
 use crate::data::{Block, Data};
 use crate::placement::{block_order, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
@@ -42,8 +42,14 @@ impl<A: Algorithm> Serial<A> {
         clocks_per_epoch: usize,
         seed: u64,
     ) -> Result<Serial<A>> {
+        // The lanes add up their updates, and do not take turns with the rows of a table.
+        let supports_bsp = A::ABOUT.strategies.contains(&StrategyKind::Bsp);
+        let strategy = match A::ABOUT.strategies[0] {
+            StrategyKind::Rotation if lanes > 1 && supports_bsp => StrategyKind::Bsp,
+            preferred => preferred,
+        };
         // Always partition by rows, as for on-disk data.
-        let single_lane_context = TrainingContext::single_lane(A::ABOUT.strategies[0], &data.shape);
+        let single_lane_context = TrainingContext::single_lane(strategy, &data.shape);
         let (algorithm, Plan { tables, rounds, in_parts, .. }) =
             A::new(config, &TrainingContext { lanes, at_hand: false, ..single_lane_context })?;
         let mut replicas: Vec<Replica> = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();

@@ -15,7 +15,7 @@
 
 use super::{ITEM_SUMS, ITEMS, Mf, USERS};
 use dunlin::data::Ratings;
-use dunlin::{Error, Params, Result, Unit};
+use dunlin::{Params, Unit};
 use dunlin_math::isa;
 use dunlin_math::simd::{self, Simd};
 use serde::{Deserialize, Serialize};
@@ -27,18 +27,6 @@ const CHUNK_LEN: usize = 8;
 
 /// The maximum number of a row's ratings that are accumulated together.
 const BATCH_LEN: usize = 32;
-
-/// Checks that only one of the `lanes` holds an item's row at a time.
-pub(super) fn check_exclusive_items(lanes: usize, rotates: bool) -> Result<()> {
-    if lanes > 1 && !rotates {
-        return Err(Error::Usage(
-            "mf: solver=als with several lanes requires exclusive access to item rows; use \
-             --strategy rotation, or --lanes 1"
-                .into(),
-        ));
-    }
-    Ok(())
-}
 
 /// The number of rows of Σ x xᵀ that are accumulated together.
 const TILE_ROWS: usize = 4;
