@@ -354,7 +354,7 @@ def train(
         validate.check()
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
         after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
-        step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)
+        step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks, bool(callbacks))
         leader = make_replica(
             loss_monitor=plan.loss_monitor,
             cache_monitor=plan.cache_monitor,

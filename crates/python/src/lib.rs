@@ -35,7 +35,9 @@ mod _core {
     #[pymodule_export]
     use crate::recommend::find_ids;
     #[pymodule_export]
-    use crate::spot::{memory_limit, run_spot_leader, run_spot_worker, squared_norm, steps_per_epoch};
+    use crate::spot::{
+        hash_bytes, memory_limit, run_spot_leader, run_spot_worker, squared_norm, steps_per_epoch,
+    };
     #[pymodule_export]
     use crate::train::tune::tune;
     #[pymodule_export]

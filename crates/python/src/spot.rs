@@ -554,6 +554,12 @@ pub(crate) fn memory_limit() -> Option<u64> {
     dunlin_os::memory::physical_limit()
 }
 
+/// Returns the hash of a contiguous array. It is several times as fast as those of Python's standard library.
+#[pyfunction]
+pub(crate) fn hash_bytes(data: PyReadonlyArray1<u8>) -> PyResult<u64> {
+    Ok(dunlin_params::blocks::checksum(data.as_slice()?))
+}
+
 /// Returns the squared norm of a contiguous array in double precision, which PyTorch computes only from a copy.
 #[pyfunction]
 pub(crate) fn squared_norm(values: PyReadonlyArray1<f32>) -> PyResult<f64> {

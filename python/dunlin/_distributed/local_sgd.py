@@ -23,7 +23,8 @@ from .._parallel import averaging, buffer_sync, outer_momentum
 from .._parallel.error_feedback import check_momentum
 from .._parallel.group import Header, Mismatch
 from .._parallel.hooks import Closure
-from .._parallel.replica import Replica, Slot, checksum, digest, optimized_parameters
+from .._checksum import checksum
+from .._parallel.replica import Replica, Slot, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
 from .swaps import TrainedWeights

@@ -26,7 +26,8 @@ from .error_feedback import can_quantize, check_optimizer, check_updates
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap, can_send_early
-from .replica import Replica, Slot, checksum, digest
+from .._checksum import checksum
+from .replica import Replica, Slot, digest
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from .._torch_state import dumps, loads
 from .group import Group, Header
-from .replica import checksum
+from .._checksum import checksum
 from .state import load_tensors
 
 

@@ -16,7 +16,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import unserializable_hook
 
-from .replica import Replica, Slot, checksum
+from .._checksum import checksum
+from .replica import Replica, Slot
 
 Closure = Callable[[], Any]
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._checksum import checksum
 from .error_feedback import ErrorFeedback
 from .gradient_buffer import GradientBuffer
 
@@ -199,17 +200,6 @@ def torch_world_size() -> int:
     """Return the size of the default process group of ``torch.distributed``, or 1 if there is none."""
     distributed = torch.distributed
     return distributed.get_world_size() if distributed.is_available() and distributed.is_initialized() else 1
-
-
-def checksum(tensor: Tensor) -> int:
-    """Return a checksum of the values of `tensor`, independent of its device and memory format."""
-    values = tensor.detach().cpu()
-    if values.is_quantized:
-        values = values.dequantize()
-    elif values.layout != torch.strided:
-        values = values.to_sparse().coalesce().values()
-    flat = values.resolve_conj().contiguous().as_strided([values.numel()], [1])
-    return zlib.crc32(flat.view(torch.uint8).numpy().data)
 
 
 def has_values(tensor: Tensor, values: Tensor) -> bool:

@@ -113,13 +113,6 @@ def flat_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 
 
-def checksum(tensor: Tensor) -> int:
-    """Returns the wrapping sum of a tensor's elements as integers, which needs no copy."""
-    dtype = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
-    can_reinterpret = tensor.layout == torch.strided and tensor.element_size() <= 4
-    return int((tensor.detach() if can_reinterpret else flat_bytes(tensor)).view(dtype).sum(dtype=dtype))
-
-
 def raw_bytes(tensor: Tensor) -> Bytes:
     """Returns `flat_bytes` as a NumPy array."""
     return np.asarray(flat_bytes(tensor).cpu().numpy())

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from .buffers import buffers_of
-from .codec import Bytes, checksum, pack, unpack
+from .codec import Bytes, flat_bytes, pack, unpack
 from .devices import is_half
 from .model import Model
 
@@ -90,8 +90,15 @@ class Checksums:
             total, values = 0, [torch.zeros(0)]
             dense_buffers = (buffer for buffer in buffers_of(layer) if buffer.tensor.layout == torch.strided)
             for tensor in [*parameters, *(buffer.tensor for buffer in dense_buffers if buffer.is_persistent)]:
-                total = (31 * total + checksum(tensor)) % 2**64
+                total = (31 * total + _integer_sum(tensor)) % 2**64
             for parameter in self._model.optimized(index):
                 values.append(parameter.detach().flatten()[:: parameter.numel() // _SAMPLED_VALUES + 1].float().cpu())
             self._cache[index] = total, torch.cat(values).nan_to_num().double()
         return self._cache[index]
+
+
+def _integer_sum(tensor: Tensor) -> int:
+    """Returns the wrapping sum of a tensor's elements as integers. Unlike a hash, it needs no copy to the host."""
+    dtype = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
+    can_reinterpret = tensor.layout == torch.strided and tensor.element_size() <= 4
+    return int((tensor.detach() if can_reinterpret else flat_bytes(tensor)).view(dtype).sum(dtype=dtype))

@@ -1,6 +1,5 @@
 """Summaries of an optimizer's state and settings, whose comparison shows what a script has changed."""
 
-import zlib
 from collections.abc import Mapping
 from numbers import Number
 from types import FunctionType
@@ -9,8 +8,9 @@ import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._checksum import checksum
 from .codec import is_dense
-from .reachable_state import changed_paths, sampled_values
+from .reachable_state import changed_paths
 
 #: For each path in an optimizer's state: its name if it is an entry of a parameter, and a summary of its value.
 StateSummaries = dict[str, tuple[str | None, object]]
@@ -41,15 +41,15 @@ def changed_entries(old: StateSummaries, new: StateSummaries) -> dict[str, str |
 def summarize(value: object) -> object:
     """Describes the plain data, dense tensors and functions in a value, in a way that is the same for a copy."""
     if isinstance(value, Tensor):
-        return zlib.crc32(sampled_values(value)) if is_dense(value) else None
+        return checksum(value) if is_dense(value) else None
     if isinstance(value, Mapping):
         return [(summarize(key), summarize(item)) for key, item in value.items()]
     if isinstance(value, list | tuple):
         return list(map(summarize, value))
     if isinstance(value, np.ndarray):
         return value.tobytes()
-    if isinstance(value, float | np.floating):
-        return float(value).hex()  # NaN must equal itself
+    if isinstance(value, float | np.floating) and np.isnan(value):
+        return "NaN"  # which must equal itself
     if isinstance(value, set):
         return frozenset(value)
     return value if isinstance(value, Number | str | range | FunctionType) else None

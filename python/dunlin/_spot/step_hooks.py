@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._parallel.replica import optimized_parameters
-from .codec import checksum
+from .._checksum import checksum
 from .model import Model
 from .optimizers import HOOK_ATTRIBUTES, Schedule
 from .reachable_state import changed_paths
@@ -93,8 +93,10 @@ class StepHooks:
         optimizer: object,
         schedule: Schedule | None,
         make_guard: Callable[["StepHooks"], Guard],
+        has_callbacks: bool,
     ) -> None:
         self._model, self._given, self.schedule = model, optimizer, schedule
+        self._has_callbacks = has_callbacks
         #: The optimizer that the hooks receive. It never takes a step.
         self._whole = optimizer if isinstance(optimizer, Optimizer) else None
         self._next_step = 0
@@ -123,9 +125,10 @@ class StepHooks:
         self._run(pre, step, is_before=True)
         if pre:  # a pre-hook may register or remove post-hooks
             _, post = script_hooks(self._given)
-        before = _entry_ids(parts)
+        watched = parts if pre or post or self._has_callbacks else []
+        before = _entry_ids(watched)
         yield
-        self._model.optimizer_entries.update(name for _, name, _ in _entry_ids(parts) - before)
+        self._model.optimizer_entries.update(name for _, name, _ in _entry_ids(watched) - before)
         self._run(post, step, is_before=False)
 
     def _run(self, hooks: list[Hook], step: int, is_before: bool) -> None:

@@ -126,6 +126,36 @@ def test_a_step_hook_that_changes_the_state_is_an_error(change):
         program.train(optimizer=optimizer)
 
 
+def test_a_callback_that_changes_one_value_of_a_large_state_is_an_error():
+    program = classifier(nn.Linear(8, 4096), nn.Linear(4096, 8), micro_batches=1)
+    optimizer, weight = torch.optim.Adam(program.model.parameters()), program.model[1].weight
+    with pytest.raises(ValueError, match=r"a callback changed state.*'exp_avg'"):
+        program.train(optimizer=optimizer, callbacks=[lambda _: optimizer.state[weight]["exp_avg"][0, 1].add_(1)])
+
+
+def test_a_callback_may_assign_an_equal_setting():
+    program = classifier(micro_batches=1)
+    optimizer = torch.optim.Adam([{"params": program.model.parameters(), "best": float("nan")}], weight_decay=0)
+
+    def assign(_):
+        optimizer.param_groups[0].update(weight_decay=0.0, best=np.float32("nan"))
+
+    assert len(program.train(optimizer=optimizer, callbacks=[assign])) == 4
+
+
+def test_a_step_hook_that_halves_a_gradient_is_an_error():
+    """Halving 512 values leaves the wrapping sum of their bits unchanged."""
+    program = classifier(nn.Linear(8, 512), nn.Linear(512, 8), micro_batches=1)
+    optimizer, bias = torch.optim.SGD(program.model.parameters(), lr=0.1), program.model[1].bias
+
+    @optimizer.register_step_pre_hook
+    def halve(*_):
+        bias.grad.mul_(0.5)
+
+    with pytest.raises(ValueError, match=r"an optimizer step hook changed the gradient of .*bias"):
+        program.train(optimizer=optimizer)
+
+
 def test_a_callback_keeps_entries_for_frozen_parameters_and_after_reloading_the_optimizer():
     program, counts = classifier(nn.Linear(8, 8).requires_grad_(False), micro_batches=1), []
     optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
