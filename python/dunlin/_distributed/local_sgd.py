@@ -19,11 +19,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from .._checksum import checksum
 from .._parallel import averaging, buffer_sync, outer_momentum
 from .._parallel.error_feedback import check_momentum
 from .._parallel.group import Header, Mismatch
 from .._parallel.hooks import Closure
-from .._checksum import checksum
 from .._parallel.replica import Replica, Slot, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job

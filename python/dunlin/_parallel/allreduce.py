@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._checksum import checksum
 from .._torch_state import dumps, loads
 from . import buffer_sync, consistency, gradients, state
 from .clipping import watch_clipping
@@ -26,7 +27,6 @@ from .error_feedback import can_quantize, check_optimizer, check_updates
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap, can_send_early
-from .._checksum import checksum
 from .replica import Replica, Slot, digest
 from .sampler import Epoch, Sampler
 from .strategy import Strategy

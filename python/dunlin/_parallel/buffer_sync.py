@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from .._checksum import checksum
 from .._torch_state import dumps, loads
 from .group import Group, Header
-from .._checksum import checksum
 from .state import load_tensors
 
 

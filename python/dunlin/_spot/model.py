@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
-from .buffers import Snapshot, buffers_of, overwrite
 from .._checksum import checksum
+from .buffers import Snapshot, buffers_of, overwrite
 from .codec import describe
 from .collation import collate_without_padding, list_advice
 from .local_state import LocalState

@@ -15,8 +15,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .._parallel.replica import optimized_parameters
 from .._checksum import checksum
+from .._parallel.replica import optimized_parameters
 from .model import Model
 from .optimizers import HOOK_ATTRIBUTES, Schedule
 from .reachable_state import changed_paths
