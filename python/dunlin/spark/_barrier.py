@@ -51,6 +51,8 @@ class Statistics:
     label_scatter: float = 0.0
     #: The largest label of a row with a positive weight. As in MLlib, it determines the number of classes.
     max_label: float = 0.0
+    #: The largest absolute value of a feature.
+    max_feature: float = 0.0
     #: The distinct sizes of the feature vectors, of which there must be only one.
     sizes: list[int] = field(default_factory=list)
 
@@ -70,7 +72,7 @@ class Statistics:
             other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
         if "features" in names:
             with _columns.checking("features"):
-                _columns.to_training_values(batch["features"].field("values").flatten(), "feature")
+                other.max_feature = _columns.magnitude(batch["features"].field("values").flatten(), "feature")
                 other.sizes = np.unique(vector_sizes(batch["features"])).tolist()
         self.add(other)
 
@@ -83,6 +85,7 @@ class Statistics:
         self.weight += other.weight
         self.squared_weight += other.squared_weight
         self.max_label = max(self.max_label, other.max_label)
+        self.max_feature = max(self.max_feature, other.max_feature)
         self.sizes = sorted({*self.sizes, *other.sizes})
         _columns.check_same_size(self.sizes)
 
@@ -255,5 +258,6 @@ def _train(
         return None
     if out is not None:
         shutil.rmtree(out, ignore_errors=True)
-    record = {**json.loads(result.trained.record), "data_warnings": result.data_warnings}
+    record = json.loads(result.trained.record)
+    record |= {"data_warnings": result.data_warnings, "statistics": asdict(statistics)}
     return {**estimator._extract(result.trained, statistics), "record": np.array(json.dumps(record))}

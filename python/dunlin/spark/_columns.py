@@ -110,16 +110,23 @@ def to_numpy(array: Any, role: str) -> NDArray[Any]:
     return values
 
 
-def to_training_values(array: Any, role: str) -> NDArray[Any]:
-    """Converts an Arrow array like `to_numpy`, and checks that its numbers are within the range of single precision."""
-    values: NDArray[Any] = array.to_numpy(zero_copy_only=False)
-    if not -MAX_SINGLE <= values.min(initial=0) <= values.max(initial=0) <= MAX_SINGLE:  # Null has become NaN.
+def magnitude(array: Any, role: str) -> float:
+    """Returns the largest absolute value in an Arrow array, which must be within the range of single precision."""
+    values = array.to_numpy(zero_copy_only=False)
+    low, high = float(values.min(initial=0)), float(values.max(initial=0))
+    if not -MAX_SINGLE <= low <= high <= MAX_SINGLE:  # Null has become NaN.
         largest = values[np.abs(to_numpy(array, role)).argmax()]
         raise ValueError(
             f"the {role} {largest:g} is outside the range of single precision, ±{MAX_SINGLE:.2g}; "
             "scale the column or remove such rows"
         )
-    return values
+    return max(-low, high)
+
+
+def to_training_values(array: Any, role: str) -> NDArray[Any]:
+    """Converts an Arrow array like `to_numpy`, and checks that its numbers are within the range of single precision."""
+    magnitude(array, role)
+    return np.asarray(array.to_numpy(zero_copy_only=False))
 
 
 def check_same_size(sizes: Iterable[int]) -> None:

@@ -38,8 +38,13 @@ def symmetric_prior(value: Any) -> Any:
 
 def choice(*values: object) -> Converter:
     """Returns a converter to the equal one of `values`. Spark could not save a NumPy number, for example."""
-    check = _restricted(lambda value: value, values.__contains__, " or ".join(map(repr, values)))
+    check = _restricted(_fold_case, values.__contains__, " or ".join(map(repr, values)))
     return lambda value: values[values.index(check(value))]
+
+
+def _fold_case(value: Any) -> Any:
+    """MLlib ignores the case of names such as `Binomial`."""
+    return value.lower() if isinstance(value, str) else value
 
 
 def _restricted(convert: Converter, is_valid: Callable[[Any], bool], expected: str) -> Converter:

@@ -116,6 +116,23 @@ def test_logistic_regression_matches_mllib(rows, options):
     np.testing.assert_allclose(model.interceptVector, expected.interceptVector, atol=5e-3)
 
 
+def test_a_coefficient_that_an_extreme_value_shrinks_gives_a_warning(spark, recwarn):
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=500)
+    labels = (x + rng.logistic(size=500) > 0).astype(float)
+
+    def fit(values, **options):
+        frame = spark.createDataFrame(pd.DataFrame({"features": values[:, None].tolist(), "label": labels}))
+        return LogisticRegression(numWorkers=1, **options).fit(frame).coefficients[0]
+
+    expected = fit(1.7e9 + 3e7 * x) * 3e7
+    assert not [warning for warning in recwarn if "extreme" in str(warning.message)]
+    x[np.argmax(x * labels)] = 99_999_999
+    with pytest.warns(RuntimeWarning, match="feature 0 has extreme values"):
+        assert fit(x) < expected / 2
+    assert fit(x, regParam=1e-9, standardization=False) == pytest.approx(expected, rel=0.05)
+
+
 @pytest.mark.parametrize(("unweighted", "classes"), [(1, 3), (2, 2)])
 def test_classes_end_at_the_largest_label_with_a_weight(rows, unweighted, classes):
     frame = rows.withColumn("weight", (rows["class"] != unweighted).cast("double"))
@@ -381,6 +398,7 @@ def test_unsupported_parameters_are_rejected():
 
 
 def test_parameters_take_the_forms_of_mllib(rows, tmp_path):
+    assert LogisticRegression(family="Binomial").getFamily() == "binomial"
     for prior in (0.5, [0.5], [0.5, 0.5], Vectors.dense(0.5, 0.5)):
         assert LDA(k=2, docConcentration=prior).getDocConcentration() == 0.5
     (tmp_path / "file").touch()  # No checkpoint could be written below it.
