@@ -5,17 +5,18 @@ mod spill;
 
 use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
 use crate::decode_errors::decode_error;
-use arrow_schema::{DataType, Schema, SchemaRef};
+use arrow_schema::{DataType, Schema, SchemaRef, TimeUnit};
 use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;
-use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
+use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask};
 use parquet::basic::{Encoding, Type};
 use parquet::file::metadata::{
     ColumnChunkMetaData, ParquetMetaDataOptions, ParquetMetaDataReader, ParquetStatisticsPolicy,
 };
+use parquet::schema::types::TypePtr;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -74,6 +75,7 @@ impl ParquetFile {
         });
         let starts = starts.collect();
         let metadata = ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new())
+            .and_then(with_int96_as_microseconds)
             .map_err(decode_error)?;
         Ok(ParquetFile { metadata, size, starts, budget: None })
     }
@@ -192,6 +194,32 @@ impl RowGroup<'_> {
         ArrowReaderMetadata::try_new(metadata.metadata().clone(), options)
             .unwrap_or_else(|_| metadata.clone())
     }
+}
+
+/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, unless the file stores its Arrow
+/// types. Nanoseconds would wrap around outside the years 1677 to 2262.
+fn with_int96_as_microseconds(metadata: ArrowReaderMetadata) -> parquet::errors::Result<ArrowReaderMetadata> {
+    let properties = metadata.metadata().file_metadata().key_value_metadata();
+    let has_arrow_types =
+        properties.into_iter().flatten().any(|property| property.key == ARROW_SCHEMA_META_KEY);
+    let columns = metadata.parquet_schema().root_schema().get_fields();
+    let is_int96 = |column: &TypePtr| column.is_primitive() && column.get_physical_type() == Type::INT96;
+    if has_arrow_types || !columns.iter().any(is_int96) {
+        return Ok(metadata);
+    }
+    let fields =
+        metadata.schema().fields().iter().zip(columns).map(|(field, column)| match field.data_type() {
+            DataType::Timestamp(_, zone) if is_int96(column) => field
+                .as_ref()
+                .clone()
+                .with_data_type(DataType::Timestamp(TimeUnit::Microsecond, zone.clone())),
+            _ => field.as_ref().clone(),
+        });
+    let schema = Schema::new_with_metadata(fields.collect::<Vec<_>>(), metadata.schema().metadata().clone());
+    ArrowReaderMetadata::try_new(
+        metadata.metadata().clone(),
+        ArrowReaderOptions::new().with_schema(schema.into()),
+    )
 }
 
 /// Estimates the size of the decoded values of `chunk`. Only recent writers record the length of dictionary-encoded text.
