@@ -429,7 +429,11 @@ impl IdRecorder<'_> {
             let is_current = spool.rows + 1 == rows;
             for position in &self.positions {
                 spool.push(Some(
-                    self.splitter.fields().nth(*position).filter(|_| is_current).unwrap_or_default(),
+                    self.splitter
+                        .untrimmed_fields()
+                        .nth(*position)
+                        .filter(|_| is_current)
+                        .unwrap_or_default(),
                 ));
             }
             spool.end_row().map_err(|error| error.to_string())?;

@@ -140,9 +140,14 @@ impl FieldSplitter {
 
     /// Returns the fields of the completed row, unquoted and trimmed.
     pub fn fields(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        self.untrimmed_fields().map(<[u8]>::trim_ascii)
+    }
+
+    /// Returns the unquoted fields of the completed row, with any whitespace around their values.
+    pub fn untrimmed_fields(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let ends = &self.ends[..self.count];
         let starts = std::iter::once(&0).chain(ends);
-        starts.zip(ends).map(|(start, end)| self.fields[*start..*end].trim_ascii())
+        starts.zip(ends).map(|(start, end)| &self.fields[*start..*end])
     }
 
     /// Checks that the open field ends at its closing quote, if that is in `line`. Otherwise the two quotes belong to
