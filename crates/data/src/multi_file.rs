@@ -5,7 +5,7 @@
 
 mod headers;
 
-use super::input::{EncodingOverride, FileSegment};
+use super::input::{EncodingOverride, FileSegment, Input};
 use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 /// The maximum number of files in a dataset.
 const MAX_FILES: usize = 1_000_000;
+/// The maximum size of a compressed file without contents. A gzip header may contain the file's name.
+const MAX_EMPTY_ARCHIVE_BYTES: u64 = 512;
 
 /// The files that follow the current one.
 pub(crate) struct RemainingFiles {
@@ -58,9 +60,15 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     Ok(Some(files))
 }
 
-/// Returns false only for a file that is known to have 0 bytes.
+/// Returns false only for a file that is known to have 0 bytes, or to decompress to none.
 pub(crate) fn has_data(name: &str) -> bool {
-    !storage::metadata(name).is_ok_and(|file| file.is_some_and(|file| file.bytes == 0))
+    match storage::metadata(name).ok().flatten().map(|file| file.bytes) {
+        Some(0) => false,
+        Some(..=MAX_EMPTY_ARCHIVE_BYTES) => {
+            !Input::open_as(name, None).is_ok_and(|mut input| input.head(1).is_ok_and(<[u8]>::is_empty))
+        }
+        _ => true,
+    }
 }
 
 /// Lists the files, if any, that one line of a source selects. A plain path selects itself, whether or not it

@@ -78,7 +78,7 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
         };
         return mismatch(format!("{} columns, but {file} has {}{detail}", dialect.width, first.width));
     }
-    if dialect.separator != first.separator {
+    if dialect.separator != first.separator && first.width > 1 {
         return mismatch(format!(
             "separated by {}, but {file} is separated by {}",
             dialect.separator, first.separator

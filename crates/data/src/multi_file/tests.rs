@@ -107,6 +107,20 @@ fn each_file_has_its_own_encoding_in_training_and_evaluation() {
 }
 
 #[test]
+fn files_with_one_column_need_not_show_the_same_separator() {
+    let files = [
+        ("train.csv", "x,label\n1,0\n3,1\n"),
+        ("new-0.csv", "x\n1.0\n\"\"\n3.0\n"),
+        ("new-1.csv", "x\n4.0\n5.0\n"),
+    ];
+    let directory = TestDir::with_files(&files);
+    let (train, _) = read(&directory, "train.csv").unwrap();
+    let options = ReadOptions { missing: Missing::Drop, ..one_block() };
+    let (new, _) = read_with_notes(&directory.path("new-*.csv"), &options, Some(&train)).unwrap();
+    assert_eq!(new.blocks[0].rows(), 4);
+}
+
+#[test]
 fn mismatched_files_are_named_in_the_error() {
     let files = [
         ("a1.csv", "user,item,rating\n1,1,1\n"),

@@ -83,6 +83,10 @@ fn try_list_local(source: &str) -> Result<Listing> {
             }
         }
     }
+    // The first file must show the format, which an empty compressed file does not.
+    for file in listing.iter_mut().take_while(|file| !multi_file::has_data(&file.name)) {
+        file.metadata.bytes = 0;
+    }
     Ok(Some(listing))
 }
 

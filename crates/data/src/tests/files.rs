@@ -9,6 +9,16 @@ pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn empty_compressed_parts_are_skipped() {
+    let directory = TestDir::new();
+    for (name, text) in [("0.csv.gz", ""), ("1.csv.gz", "x,label\n1,0\n2,1\n"), ("2.csv.gz", "")] {
+        directory.write(name, &gzip(text.as_bytes()));
+    }
+    let (data, _) = read_with_notes(&directory.path(""), &ReadOptions::default(), None).unwrap();
+    assert_eq!(data.shape.rows, 2);
+}
+
+#[test]
 fn compressed_files_are_read_and_corrupt_ones_rejected() {
     let text: String = (0..3000).map(|row| format!("{} {}:{}\n", row % 2, row % 7 + 1, row)).collect();
     let uncompressed = parse("a.svm", &text).unwrap();
