@@ -351,6 +351,39 @@ def test_pandas_parses_timestamps_that_are_copied_as_ids(tmp_path, unit, zone):
     assert pd.to_datetime(pd.read_csv(tmp_path / "out.csv")["time"]).tolist() == times.tolist()
 
 
+def copied_ids(data, tmp_path):
+    """Returns the column `id` of a table with the columns `x` and `label`, as `predict` writes it to Parquet."""
+    run_cli("train", "logistic", "--train", data, "--ignore=id", "--out", tmp_path / "run")
+    run_cli("predict", tmp_path / "run", data, "--id-columns=id", "--output", tmp_path / "out.parquet")
+    return pq.read_table(tmp_path / "out.parquet")["id"].to_pylist()
+
+
+@pytest.mark.parametrize(
+    ("times", "unit", "store_schema"),
+    [
+        (["9999-12-31 23:59:59.999999", "0001-01-01 00:00:00.000000"], "us", False),
+        (["9999-12-31 23:59:59.999999", "0001-01-01 00:00:00.000000"], "us", True),
+        (["2024-01-31 10:00:00.000000001", "2024-01-31 10:00:00.000000002"], "ns", True),
+    ],
+)
+def test_int96_timestamps_keep_their_values(tmp_path, times, unit, store_schema):
+    table = pa.table({"id": pa.array(times).cast(pa.timestamp(unit)), "x": [0.5, 1.5], "label": [0, 1]})
+    pq.write_table(table, tmp_path / "rows", use_deprecated_int96_timestamps=True, store_schema=store_schema)
+    assert copied_ids(tmp_path / "rows", tmp_path) == times
+
+
+def test_ids_from_a_csv_file_keep_their_spaces(tmp_path):
+    (data := tmp_path / "rows.csv").write_text('id,x,label\n"A1",1,0\n"A1  ",2,0\n" A1",3,1\nA1 ,4,1\n')
+    assert copied_ids(data, tmp_path) == pd.read_csv(data)["id"].tolist() == ["A1", "A1  ", " A1", "A1 "]
+
+
+def test_directory_values_that_hashing_merges_give_a_warning(tmp_path):
+    frame = pd.DataFrame({"x": np.arange(600.0), "label": [0, 1] * 300, "version": ["1.1", "1.10"] * 300})
+    frame.to_parquet(tmp_path / "rows", partition_cols=["version"])
+    with pytest.warns(UserWarning, match='"1.1" and "1.10" are one category'):
+        dunlin.train("logistic", str(tmp_path / "rows"), categorical=["version"], hash_bits=12, epochs=1)
+
+
 @pytest.mark.parametrize("is_partitioned", [False, True])
 def test_codes_with_leading_zeros_that_are_read_as_numbers_give_a_warning(tmp_path, is_partitioned):
     frame = pd.DataFrame({"x": np.arange(30) % 4, "zip": ["02134", "10001", "94110"] * 10, "label": [0, 1, 0] * 10})

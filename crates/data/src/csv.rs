@@ -130,7 +130,7 @@ fn read_by_plan(
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    let check = FormatCheck::new(columns.rows, (&parsed, &splits.assignment), &plan, reader)?;
+                    let check = FormatCheck::new(columns.rows, (&parsed, splits), &plan, reader)?;
                     let mut loaded = merge::finish(parsed, &precision, splits, (plan, layout), reader)?;
                     check.record(&mut loaded, reader);
                     return Ok(loaded);

@@ -8,11 +8,11 @@ mod text;
 mod typed;
 
 use super::numbers;
-use super::profile::{ColumnType, Profile};
+use super::profile::{ColumnType, MAX_TRACKED_VALUES, Profile};
 use super::scale_check::variance;
 use crate::column_lookup;
 use crate::columnar::Field;
-use crate::messages::{join_truncated, unknown_name_error};
+use crate::messages::{join_truncated, unknown_name_error, with_separators};
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
@@ -491,6 +491,11 @@ impl<'a> Columns<'a> {
                     let mut remark = format!("column {column_name:?} has {contents} and was left out");
                     if column_type == ColumnType::Identifier && self.is_free_text(position) {
                         remark += &format!("; --text {column_name:?} counts its words");
+                    } else if column_type == ColumnType::Identifier && column.is_distinct_count_partial() {
+                        remark += &format!(
+                            ", judging by its first {} values; if they recur, --categorical auto,{column_name:?} keeps it",
+                            with_separators(MAX_TRACKED_VALUES)
+                        );
                     }
                     plan.remarks.push(remark);
                 }

@@ -8,8 +8,9 @@ use super::columns::{Plan, Role};
 use super::hashing::{Sketch, hashed_features};
 use super::parser::ParsedSplit;
 use super::vocabulary::{canonical, normalize};
-use crate::collective::Assignment;
+use crate::columnar::directory_values;
 use crate::messages::excerpt;
+use crate::splits::Splits;
 use crate::{LoadedData, Reader};
 use dunlin_error::Result;
 use dunlin_text::{Row, is_missing};
@@ -50,6 +51,8 @@ struct HashedColumn<'a> {
     sketch: Sketch,
     /// The values in the first rows.
     first_values: Vec<&'a str>,
+    /// The values in the names of `key=value` directories.
+    directory_values: Vec<String>,
 }
 
 /// The hashed columns of the table that has been parsed.
@@ -59,7 +62,7 @@ impl<'a> FormatCheck<'a> {
     /// Summarizes the table with these `first_rows`, of which this rank has `parsed` some splits. All ranks must call this.
     pub(super) fn new(
         first_rows: &'a [Row],
-        (parsed, splits): (&[ParsedSplit], &Assignment),
+        (parsed, splits): (&[ParsedSplit], &Splits),
         plan: &Plan,
         reader: Reader,
     ) -> Result<FormatCheck<'a>> {
@@ -67,18 +70,24 @@ impl<'a> FormatCheck<'a> {
             return Ok(FormatCheck(Vec::new()));
         }
         let categories = &plan.names.categories;
-        let sketches = splits.fold(vec![Sketch::default(); categories.len()], |split, sketches| {
-            sketches
-                .iter_mut()
-                .zip(parsed[split].categories.sketches())
-                .for_each(|(all, own)| all.merge(own));
-            Ok(())
-        })?;
+        let sketches =
+            splits.assignment.fold(vec![Sketch::default(); categories.len()], |split, sketches| {
+                sketches
+                    .iter_mut()
+                    .zip(parsed[split].categories.sketches())
+                    .for_each(|(all, own)| all.merge(own));
+                Ok(())
+            })?;
+        let directories: BTreeSet<_> = splits.file_names().into_iter().flat_map(directory_values).collect();
         let column = |(index, sketch)| {
             let position = plan.roles.iter().position(|role| *role == Role::Categorical(index))?;
             let fields = first_rows.iter().filter_map(|row| row.fields.get(position)).map(String::as_str);
             let first_values = fields.filter(|field| !is_missing(field)).collect();
-            Some(HashedColumn { name: categories[index].column.clone(), sketch, first_values })
+            let name = categories[index].column.clone();
+            let own_directories =
+                directories.iter().filter(|(key, value)| *key == name && !is_missing(value));
+            let directory_values = own_directories.map(|(_, value)| value.clone()).collect();
+            Some(HashedColumn { name, sketch, first_values, directory_values })
         };
         Ok(FormatCheck(sketches.into_iter().enumerate().filter_map(column).collect()))
     }
@@ -123,10 +132,9 @@ impl HashedColumn<'_> {
     /// Returns a warning if two values share a feature only because they are the same number or boolean.
     fn merged_values_warning(&self) -> Option<String> {
         let mut spellings = HashMap::new();
-        let mut pairs = self
-            .first_values
-            .iter()
-            .map(|value| (*spellings.entry(normalize(value)).or_insert(value), value));
+        let values =
+            self.first_values.iter().copied().chain(self.directory_values.iter().map(String::as_str));
+        let mut pairs = values.map(|value| (*spellings.entry(normalize(value)).or_insert(value), value));
         let (first, second) = pairs.find(|(first, value)| canonical(first) != canonical(value))?;
         Some(format!(
             "column {:?} is hashed, so {:?} and {:?} are one category; if they differ, add a prefix such as \"v\"",

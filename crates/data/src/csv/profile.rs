@@ -150,6 +150,11 @@ impl ColumnProfile {
         is_plausible && 2 * with_unit > self.values && 10 * (with_unit + self.unitless) >= 9 * self.values
     }
 
+    /// Returns whether the limit for counting distinct values has been reached.
+    pub(super) fn is_distinct_count_partial(&self) -> bool {
+        self.values - self.unitless >= MAX_TRACKED_VALUES
+    }
+
     fn is_mostly_dates(&self) -> bool {
         2 * self.dates > self.values
     }

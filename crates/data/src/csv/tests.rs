@@ -305,6 +305,18 @@ fn categorical_columns_are_one_hot_encoded_on_request() {
 }
 
 #[test]
+fn a_column_that_is_skipped_because_of_its_first_rows_is_reported_as_such() {
+    let options = ReadOptions { categorical: vec!["auto".into()], ..one_block() };
+    for (stores, is_partial) in [(100, false), (60_000, true)] {
+        let rows: String = (0..stores).map(|store| format!("s{store}x,1,{}\n", store % 2)).collect();
+        let (_, notes) = parse(format!("store,size,label\n{rows}").as_bytes(), &options, None).unwrap();
+        let remarks = notes.understood.remarks.concat();
+        assert!(remarks.contains("was left out"), "{remarks}");
+        assert_eq!(remarks.contains("judging by its first 50,000 values"), is_partial, "{remarks}");
+    }
+}
+
+#[test]
 fn text_that_counts_as_a_missing_category_is_reported() {
     let plain = "pet,age,label\ncat,1,0\nnone,2,1\n,NA,1\nNone,4,0\nnone,5,1\n";
     let quoted = plain.replace("none", "\"none\"");
