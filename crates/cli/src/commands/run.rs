@@ -88,13 +88,15 @@ impl RunCommand {
         })
     }
 
-    fn local_launcher(self) -> Result<LocalLauncher> {
+    fn local_launcher(mut self) -> Result<LocalLauncher> {
         if self.command[0].starts_with('-') {
             return Err(Error::Usage(format!(
                 "unsupported option '{}'; see --help for usage",
                 self.command[0]
             )));
         }
+        torchrun::fill_from_environment(&mut self.ranks, "NPROC_PER_NODE", str::parse)?;
+        self.torchrun.read_environment()?;
         if self.ranks.is_none() && self.torchrun.is_empty() && !self.python.omits_interpreter(&self.command) {
             let text = "specify --hosts FILE to run on remote hosts, or -n RANKS to run locally";
             return Err(Error::Usage(text.into()));

@@ -39,6 +39,19 @@ fn ranks_are_numbered_across_nodes() {
 }
 
 #[test]
+fn variables_of_torchrun_stand_in_for_absent_flags() {
+    let start = |flags: &[&str], nodes| {
+        let variables = [("PET_NPROC_PER_NODE", "2"), ("PET_NNODES", nodes), ("PET_NODE_RANK", "1")];
+        let arguments = [&["run"], flags, &["--", "sh", "-c", "echo $RANK $WORLD_SIZE"]].concat();
+        let dir = TestDir::new();
+        dir.start_with_env(&arguments, &variables).wait()
+    };
+    assert_eq!(sorted_lines(&start(&[], "3").assert_exit(0).out), ["2 6", "3 6"]);
+    assert_eq!(start(&["-n", "1", "--nnodes", "2"], "1:4").assert_exit(0).out, "1 2\n");
+    assert_contains(&start(&[], "1:4").assert_exit(2).err, "invalid value '1:4' for PET_NNODES");
+}
+
+#[test]
 fn min_workers_counts_the_ranks_of_all_nodes() {
     let flags = "-n 2 --nnodes 2 --node-rank 1";
     let script = "test $RANK = 3 || exit 9; until grep -q 'status: 9' .*.err; do sleep 0.05; done";

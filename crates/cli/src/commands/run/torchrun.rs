@@ -3,10 +3,12 @@
 use dunlin::{Error, Result};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::local::LocalLauncher;
+use std::fmt::Display;
 
 /// torchrun's default ports for its `static` and `c10d` rendezvous backends.
 const STATIC_PORT: u16 = 29500;
 const C10D_PORT: u16 = 29400;
+const BACKENDS: [&str; 2] = ["static", "c10d"];
 
 /// The layout of a job, and its restart limit.
 #[derive(Debug, Default, PartialEq, clap::Args)]
@@ -32,7 +34,7 @@ pub(super) struct TorchrunArgs {
     #[arg(long, alias = "max_restarts", value_name = "COUNT")]
     max_restarts: Option<u32>,
     /// `static` or `c10d`. Both use --node-rank, and node 0 must be the host of --rdzv-endpoint
-    #[arg(long, alias = "rdzv_backend", value_name = "NAME", value_parser = ["static", "c10d"])]
+    #[arg(long, alias = "rdzv_backend", value_name = "NAME", value_parser = BACKENDS)]
     rdzv_backend: Option<String>,
     /// Overrides --master-addr and --master-port
     #[arg(long, alias = "rdzv_endpoint", value_name = "HOST[:PORT]", value_parser = parse_endpoint)]
@@ -74,7 +76,38 @@ fn parse_endpoint(text: &str) -> std::result::Result<(String, Option<u16>), &'st
     if host.is_empty() { Err("expected HOST or HOST:PORT") } else { Ok((host.into(), port)) }
 }
 
+/// Gives an absent flag the value of the variable `PET_NAME`, as torchrun does. Kubeflow configures jobs in this way.
+pub(super) fn fill_from_environment<T, E: Display>(
+    flag: &mut Option<T>,
+    name: &str,
+    parse: impl Fn(&str) -> std::result::Result<T, E>,
+) -> Result<()> {
+    let value = std::env::var(format!("PET_{name}")).ok().filter(|value| flag.is_none() && !value.is_empty());
+    if let Some(value) = value {
+        let invalid = |error| Error::Usage(format!("invalid value '{value}' for PET_{name}: {error}"));
+        *flag = Some(parse(&value).map_err(invalid)?);
+    }
+    Ok(())
+}
+
 impl TorchrunArgs {
+    /// Completes these flags from torchrun's environment variables.
+    pub(super) fn read_environment(&mut self) -> Result<()> {
+        let parse_backend = |name: &str| match BACKENDS.contains(&name) {
+            true => Ok(name.to_string()),
+            false => Err("expected static or c10d"),
+        };
+        fill_from_environment(&mut self.nnodes, "NNODES", parse_nodes)?;
+        fill_from_environment(&mut self.node_rank, "NODE_RANK", str::parse)?;
+        fill_from_environment(&mut self.master_addr, "MASTER_ADDR", str::parse)?;
+        fill_from_environment(&mut self.master_port, "MASTER_PORT", str::parse)?;
+        fill_from_environment(&mut self.max_restarts, "MAX_RESTARTS", str::parse)?;
+        fill_from_environment(&mut self.rdzv_backend, "RDZV_BACKEND", parse_backend)?;
+        fill_from_environment(&mut self.rdzv_endpoint, "RDZV_ENDPOINT", parse_endpoint)?;
+        fill_from_environment(&mut self.rdzv_id, "RDZV_ID", str::parse)?;
+        fill_from_environment(&mut self.role, "ROLE", str::parse)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         *self == TorchrunArgs::default()
     }
