@@ -12,11 +12,17 @@ import signal
 import sys
 import traceback
 from dataclasses import replace
-from typing import NoReturn
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, NoReturn
 
 from .._parallel.group import FAILURE_EXIT_CODE
 from .connection import connect
 from .settings import INTERRUPTED_EXIT_CODE, USAGE_EXIT_CODE, Settings
+
+if TYPE_CHECKING:
+    from .backend import Backend
 
 
 def run(flags: str, command: list[str]) -> None:
@@ -32,9 +38,7 @@ def run(flags: str, command: list[str]) -> None:
     backend = Backend(settings, group)
     signal.signal(signal.SIGUSR2, lambda *_: backend.job.request_stop())
     try:
-        exit_code = _run_script(command)
-        if backend.is_used:
-            backend.finish()
+        exit_code = _run_to_end(command, backend)
     except BaseException:
         if backend.job.failure is None:
             raise
@@ -52,24 +56,35 @@ def run(flags: str, command: list[str]) -> None:
         )
 
 
-def _run_script(command: list[str]) -> int:
-    """Run `command`, and return its exit code if all ranks can be expected to end in the same way."""
+def _run_to_end(command: list[str], backend: Backend) -> int:
+    """Run `command`. If all ranks can be expected to end in the same way, finish the job and return the exit code."""
     try:
-        if command[0] == "-m":
-            sys.argv = command[1:]
-            runpy.run_module(command[1], run_name="__main__", alter_sys=True)
-        else:
-            sys.argv = command
-            # For `-m`, Python has put the working directory where a script expects its own directory.
-            if not getattr(sys.flags, "safe_path", sys.flags.isolated):
-                sys.path[0] = os.path.dirname(os.path.realpath(command[0]))
-            runpy.run_path(os.path.abspath(command[0]), run_name="__main__")
+        _run_script(command)
+        raise SystemExit
     except SystemExit as request:
-        if request.code == INTERRUPTED_EXIT_CODE:
-            return INTERRUPTED_EXIT_CODE
-        if request.code:
+        if request.code and request.code != INTERRUPTED_EXIT_CODE:
             raise
-    return 0
+        if backend.is_used:
+            backend.finish()  # This inspects the origin of `request`.
+        return INTERRUPTED_EXIT_CODE if request.code else 0
+
+
+def _run_script(command: list[str]) -> None:
+    """Run `command` as the module ``__main__``, which it remains, so that exit handlers can pickle its classes."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if command[0] == "-m":
+        sys.argv = command[1:]
+        runpy._run_module_as_main(command[1])  # type: ignore[attr-defined]
+        return
+    sys.argv, path = command, os.path.abspath(command[0])
+    # For `-m`, Python has put the working directory where a script expects its own directory.
+    if not getattr(sys.flags, "safe_path", sys.flags.isolated):
+        sys.path[0] = os.path.dirname(os.path.realpath(path))
+    if os.path.isdir(path) or path.endswith((".pyc", ".pyz", ".zip")):
+        runpy.run_path(path, run_name="__main__")
+        return
+    main.__file__, main.__loader__ = path, SourceFileLoader("__main__", path)
+    exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
 
 
 def _exit(message: str, code: int) -> NoReturn:

@@ -18,6 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import device_mesh, distributed_c10d
+from torch.distributed.algorithms import Join
+from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parametrize, prune
 from torch.nn.utils.spectral_norm import SpectralNorm
@@ -82,6 +84,7 @@ class Backend:
         _wrap([dist], "all_gather_object", partial(self._gather_objects, checkpoints.all_gather))
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
         _call_before(DistributedDataParallel, "forward", self._before_forward)
+        _call_before(Join, "__init__", self._before_join)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
         _wrap([DistributedDataParallel], "_find_common_rank", self._choose_source)
         if settings.options.interval or settings.compression != "f32":
@@ -89,6 +92,7 @@ class Backend:
         if settings.options.interval:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
+            _call_before(_NormBase, "reset_running_stats", self._before_use)  # New statistics must suit the average.
             # These compute a weight before they delete its parameters, so a hook on the deletion would be too late.
             _call_before(parametrize, "remove_parametrizations", lambda module, *_, **__: self._before_use(module))
             for owner in (WeightNorm, SpectralNorm, prune.BasePruningMethod):
@@ -140,6 +144,7 @@ class Backend:
         if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
             unsupported(f"a subgroup, here of ranks {list(ranks)},")
         group = original(backend=NAME)
+        group.timeout = arguments.get("timeout")
         self._requested_names[group] = arguments.get("backend") or dist.get_backend()
         return group
 
@@ -204,6 +209,9 @@ class Backend:
         if self._local_sgd is not None:
             self._local_sgd.before_derived_weight(module)
 
+    def _before_join(self, /, *_: Any, **__: Any) -> None:
+        self.job.training.may_be_uneven = True
+
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
         has_script_hook = bool(ddp._comm_hooks) and self._settings.compression == "f32"
@@ -215,7 +223,6 @@ class Backend:
 
     def _choose_source(self, _: Callable[..., int], ddp: Any, rank: int, is_candidate: bool) -> int:
         """Return the rank whose state the others adopt within ``ddp.join()``, even if all candidates have failed."""
-        self.job.training.may_be_uneven = True
         batches = self.job.training.progress.batches
         priority = [is_candidate, 0 if is_candidate else batches, rank]
         headers = ddp.process_group.run("the choice of a rank in ddp.join()", list, priority=priority)
@@ -232,9 +239,9 @@ class Backend:
     def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._local_sgd is not None:
             self._local_sgd.write_average(ddp.module)
-        if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
-            self.job.training.count_batch((args, kwargs), ddp.dim)
-            if self._local_sgd is not None:
+        if not self.job.has_left and torch.is_grad_enabled():
+            self.job.training.count_batch((args, kwargs), ddp.dim, is_training=ddp.module.training)
+            if self._local_sgd is not None and ddp.module.training:
                 self._local_sgd.before_forward(ddp.module)
 
     def _after_forward(self, ddp: Any, output: Any) -> None:

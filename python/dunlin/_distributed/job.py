@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import logging
 import os
+import signal
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import chain
 from pathlib import Path
 from threading import RLock
 from typing import Any, NoReturn, TypeVar, cast
@@ -55,9 +58,9 @@ class Job:
         self.has_data = self.is_counted = True
         #: The number of process groups so far. All ranks create them in the same order.
         self.process_groups = 0
-        self.has_left = False
+        self.is_communicating = self.has_left = False
         self.failure: JobFailed | None = None
-        self._lock, self._is_communicating, self._must_stop = RLock(), False, False
+        self._lock, self._must_stop = RLock(), False
         self._timeout = timedelta(seconds=settings.options.timeout)
         self._id = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
@@ -69,6 +72,17 @@ class Job:
         """Set how long this rank waits for a rank that makes no progress."""
         self._timeout = timeout
         self.group.member.set_timeout(timeout)
+
+    @contextmanager
+    def waiting_at_least(self, timeout: timedelta | None) -> Iterator[None]:
+        """Extend the timeout within the context."""
+        usual = self._timeout
+        if timeout is None or timeout <= usual:
+            yield
+            return
+        self.set_timeout(timeout)
+        yield  # An exception has closed the group.
+        self.set_timeout(usual)
 
     @property
     def failed_ranks(self) -> list[int]:
@@ -126,7 +140,7 @@ class Job:
         """Return a context for using the group. If the group fails in it, the state is saved."""
         with self._lock:
             self.check()
-            was_communicating, self._is_communicating = self._is_communicating, True
+            was_communicating, self.is_communicating = self.is_communicating, True
             try:
                 yield
             except RuntimeError as error:
@@ -134,14 +148,14 @@ class Job:
                     raise
                 self.fail(str(error).removeprefix("dunlin: "))
             finally:
-                self._is_communicating = was_communicating
+                self.is_communicating = was_communicating
             self.check()
 
     def check(self) -> None:
         """Raise if the job has failed. Call this only while the state is consistent."""
         if self.failure is not None:
             raise self.failure
-        if self._must_stop and not self._is_communicating:
+        if self._must_stop and not self.is_communicating:
             self.fail("rank 0 has failed, or fewer than --min-workers ranks remain")
 
     def request_stop(self) -> None:
@@ -167,7 +181,7 @@ class Job:
     def leave(self, finish_training: Callable[[], None]) -> None:
         """Wait for the other ranks to end, call `finish_training` with them, and disconnect.
 
-        Scripts also destroy their process group while an exception propagates. If the others are still running, this
+        Scripts also end while an exception propagates, or in a signal handler. If the others are at another point, this
         rank then counts as failed.
         """
         steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.options.interval else ""
@@ -176,10 +190,14 @@ class Job:
             # keeps that timeout, so it still evicts a rank that hangs.
             if self.group.rank != 0:
                 self.set_timeout(max(self._timeout, timedelta(seconds=self.settings.options.timeout)))
-            has_exception = isinstance(sys.exc_info()[1], Exception)
+            is_signaled = _is_ended_by_signal()
+            has_exception = is_signaled or isinstance(sys.exc_info()[1], Exception)
             try:
                 self.barrier(f"the end of the script{steps}", has_exception=has_exception, needs_weights=False)
-            except _Withdrawn:
+            except (_Withdrawn, RuntimeError) as error:
+                # After a signal, the other ranks may have ended already.
+                if isinstance(error, RuntimeError) and not is_signaled:
+                    raise
                 self.abort()
                 return
             finish_training()
@@ -203,6 +221,13 @@ class Job:
         parts = (data.partition(b"\n") for data in self.group.gather(message))
         headers = [{**json.loads(header), "payload": payload} for header, _, payload in parts]
         return sorted(headers, key=lambda header: header["rank"])
+
+
+def _is_ended_by_signal() -> bool:
+    """Return whether a signal handler is running, or has raised the exception that is being handled."""
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    frames = chain(traceback.walk_stack(sys._getframe()), traceback.walk_tb(sys.exc_info()[2]))
+    return any(frame.f_code in handlers for frame, _ in frames)
 
 
 def _has_request(headers: list[Header]) -> bool:

@@ -24,8 +24,9 @@ from .._parallel import averaging, buffer_sync, outer_momentum
 from .._parallel.error_feedback import check_momentum
 from .._parallel.group import Header, Mismatch
 from .._parallel.hooks import Closure
-from .._parallel.replica import Replica, Slot, digest, optimized_parameters
+from .._parallel.replica import Replica, digest, optimized_parameters
 from .._parallel.sampler import Sampler
+from .idle import IdleParameters
 from .job import AVERAGE_REQUEST, Job
 from .swaps import TrainedWeights
 
@@ -46,14 +47,13 @@ class LocalSgd:
         #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
         #: as its moving average.
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
-        #: The parameters that have not trained since a requested average. The script may have finished with them.
-        self._idle: set[Slot] = set()
+        self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The optimizer steps after which another rank's pass last prevented an average that this rank had requested.
         self._refused_at: int | None = None
-        #: The optimizer steps after which the script last computed a weight from a replica that differed from others.
-        self._derived_at: int | None = None
+        #: The optimizer steps after which the script last read a replica that differed from others, and how it did.
+        self._local_read: tuple[int, str] | None = None
         #: The checksums of the frozen parameters at the latest requested average. Later changes are the script's own.
         self._frozen_checksums: dict[str, int] = {}
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -74,9 +74,13 @@ class LocalSgd:
         return self._steps - self._added_at
 
     @property
+    def _can_communicate(self) -> bool:
+        """Whether this is the thread that trains, and not a signal handler that has interrupted a collective."""
+        return self._trainer == (os.getpid(), threading.get_ident()) and not self._job.is_communicating
+
+    @property
     def _is_between_steps(self) -> bool:
-        is_trainer = self._trainer == (os.getpid(), threading.get_ident())
-        return is_trainer and not (self._job.is_stepping or self._job.failure)
+        return self._can_communicate and not (self._job.is_stepping or self._job.failure)
 
     def synchronize(self) -> None:
         """Make the replicas identical before all ranks wrap a model."""
@@ -99,7 +103,7 @@ class LocalSgd:
         if self._has_model(model):
             return
         if self._model_steps:
-            self._added_at, self._idle = self._steps, set()
+            self._added_at, self._idle = self._steps, IdleParameters(self._interval)
             outer_momentum.discard(self._replica.parameters().values())
             self._strategy.reset()
             self._set_models_aside()
@@ -161,7 +165,7 @@ class LocalSgd:
         if not self._model_steps or not self._strategy.covers(optimizer):
             self._strategy.update_layout()
         trained = {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
-        self._idle -= trained
+        self._idle.record_training(trained, self._steps)
         self._trained_at |= {model_id: self._steps for slot in trained for model_id in slot.models}
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
@@ -177,8 +181,7 @@ class LocalSgd:
         with self._job.communicating():
             if is_due:
                 self._wait_for_ranks(f"the average after {self._steps} optimizer steps")
-                self._strategy.skip_outer_step(self._idle)
-                self._idle = set()
+                self._strategy.skip_outer_step(self._idle.take_finished(self._steps))
             elif self._model_steps == 1 and self._strategy.options.is_diloco:  # It broadcasts the outer momentum.
                 self._wait_for_ranks(f"the start of DiLoCo in optimizer step {self._steps}")
             self._strategy.after_step(optimizer)
@@ -191,8 +194,9 @@ class LocalSgd:
     def before_evaluation(self, module: nn.Module) -> None:
         """Request an average if the script is about to evaluate a model."""
         # While they train, scripts also put single layers or a teacher in evaluation mode.
+        evaluated = [model for model in self._replica.models.values() if self._stands_for(module, model)]
         pending = (model for model, graphs in self._pending_graphs.items() if graphs)
-        if not self._has_model(module) or any(model is module or self._is_training(model) for model in pending):
+        if not evaluated or any(model in evaluated or self._is_training(model) for model in pending):
             return
         optimized = {tensor for each in self._job.training.optimizers for tensor in optimized_parameters(each)}
         if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):
@@ -200,13 +204,13 @@ class LocalSgd:
 
     def before_derived_weight(self, module: nn.Module) -> None:
         """Record that a weight is computed from `module`, which gives a warning if no step follows."""
-        is_local = self._identical_at != self._steps and self._model_steps % self._interval
-        if is_local and self._derived_at != self._steps and self._overlaps(module):
-            self._derived_at = self._steps
+        self._record_local_read(module, "computed an adapter's weight, as with get_delta_weight(),")
 
     def request_average(self, module: nn.Module) -> None:
         """Make the replicas identical if `module` overlaps a model and all ranks are at the same step."""
         job = self._job
+        if not self._can_communicate:
+            self._record_local_read(module, "saved or evaluated the model in another thread or a signal handler")
         if self._steps >= self._next_request and self._is_between_steps and not job.has_left and self._overlaps(module):
             job.barrier(AVERAGE_REQUEST)
         self.write_average(module)
@@ -230,18 +234,29 @@ class LocalSgd:
                 f"rank {self._job.group.rank} saved or evaluated its own replica after the last step, because another "
                 "rank awaited a backward pass. Compute outputs that need none under torch.no_grad()",
             )
-        elif self._derived_at == self._steps:
+        elif self._local_read and self._local_read[0] == self._steps:
             self._job.group.warn_once(
-                "derived",
-                "the script computed an adapter's weight, as with get_delta_weight(), before the last average of the "
-                f"replicas, so the result has only the values of rank {self._job.group.rank}. To compute it from the "
-                "averaged model, first call model.eval()",
+                "local read",
+                f"the script {self._local_read[1]} before the last average of the replicas, so the result has only the "
+                f"values of rank {self._job.group.rank}. To use the averaged model, first call model.eval()",
             )
         self._make_identical()
         self._warn_about_differences()
 
+    def _record_local_read(self, module: nn.Module, action: str) -> None:
+        is_local = self._identical_at != self._steps and self._model_steps % self._interval
+        if is_local and self._local_read != (self._steps, action) and self._overlaps(module):
+            self._local_read = self._steps, action
+
     def _has_model(self, module: nn.Module) -> bool:
         return any(module is model for model in self._replica.models.values())
+
+    def _stands_for(self, module: nn.Module, model: nn.Module) -> bool:
+        """Return whether `module` is `model`, or all that `model` trains, as inside ``torch.compile`` or a loss."""
+        if module is model or self._is_in_pass.get(model):
+            return module is model
+        own = {parameter for parameter in module.parameters() if parameter.requires_grad}
+        return bool(own) and all(parameter in own for parameter in model.parameters() if parameter.requires_grad)
 
     def _overlaps(self, module: nn.Module) -> bool:
         """Return whether `module` is part of a model or contains such a part, as a ``PeftModel`` around it does."""
@@ -374,8 +389,8 @@ class LocalSgd:
         return True
 
     def _average(self) -> None:
-        self._weights.average()
-        self._idle = set(self._replica.slots)
+        self._weights.average(has_trained_since_step=bool(self._is_in_pass))
+        self._idle.record_use(self._replica.slots)
         self._weights.write_average()
         parameters = self._replica.parameters().items()
         self._frozen_checksums = {name: checksum(tensor) for name, tensor in parameters if not tensor.requires_grad}

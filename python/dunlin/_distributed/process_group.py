@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial, reduce
 from typing import Any, NoReturn, TypeVar
 
@@ -64,6 +65,8 @@ class ElasticProcessGroup(ProcessGroup):
         super().__init__(job.group.rank, job.world_size)
         self._job, self._on_shutdown = job, on_shutdown
         self._group_name = self._group_desc = ""
+        #: The timeout that the script has passed to ``new_group``.
+        self.timeout: timedelta | None = None
         self._number, job.process_groups = job.process_groups, job.process_groups + 1
 
     def run(
@@ -75,7 +78,8 @@ class ElasticProcessGroup(ProcessGroup):
     ) -> T:
         """Call `Job.run`. All groups share one connection, so the operation must name its group."""
         suffix = f" in process group {self._number}" if self._number else ""
-        return self._job.run(operation + suffix, collectives, payload, **fields)
+        with self._job.waiting_at_least(self.timeout):
+            return self._job.run(operation + suffix, collectives, payload, **fields)
 
     # PyTorch would store the name and the description in a native backend, which this group does not have.
     def setGroupName(self, name: str) -> None:
@@ -108,7 +112,8 @@ class ElasticProcessGroup(ProcessGroup):
 
     @eager
     def barrier(self, opts: Any = None) -> Any:
-        self.run("barrier()", list)
+        if not self._job.has_left:  # For an exit handler, all ranks have already met at the end of the script.
+            self.run("barrier()", list)
         return _finish([], [])
 
     @eager
@@ -147,6 +152,12 @@ class ElasticProcessGroup(ProcessGroup):
     _allgather_base = all_gather_single
 
     @eager
+    def all_gather_single_coalesced(self, outputs: list[Tensor], tensors: list[Tensor], opts: Any = None) -> Any:
+        return _finish(outputs, [torch.stack(self._gather("all_gather", tensor)) for tensor in tensors])
+
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+
+    @eager
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
         parts = self._gather(f"gather(dst={opts.rootRank})", inputs[0])
         self._check_root("gather", opts.rootRank)
@@ -154,8 +165,7 @@ class ElasticProcessGroup(ProcessGroup):
 
     reduce_scatter = reduce_scatter_single = _reduce_scatter_base = _rejected("reduce_scatter (FSDP, ZeRO)")
     reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = reduce_scatter
-    allgather_coalesced = all_gather_single_coalesced = _rejected("a coalesced all_gather (sharded tensors)")
-    allgather_into_tensor_coalesced = allgather_coalesced
+    allgather_coalesced = _rejected("all_gather_coalesced")
     alltoall = alltoall_base = all_to_all_single = _rejected("all_to_all")
     send = recv = recv_anysource = _rejected("point-to-point communication")
     gather_single = gather_into_tensor = _rejected("gather into a single tensor")
@@ -218,13 +228,18 @@ class ElasticProcessGroup(ProcessGroup):
             return total.div(len(headers), rounding_mode=None if total.is_floating_point() else "trunc")
         if not is_sum or len(headers) == self.size():
             return total
-        if _is_padded_gather(total, parts, headers, self.size()):
-            self._warn_about_padding("gather", "all_gather")
-        elif _is_padded_broadcast(parts, headers):
-            self._warn_about_padding("broadcast", "broadcast")
+        if torch._C._current_graph_task_id() == -1 and all(header["has_data"] for header in headers):  # not gradients
+            self._check_padding(tensor.detach().cpu(), total, parts, len(headers))
         return self._scale_up(total, headers)
 
-    def _warn_about_padding(self, purpose: str, replacement: str) -> None:
+    def _check_padding(self, own: Tensor, total: Tensor, parts: dict[int, Tensor], survivors: int) -> None:
+        """Warn if a sum seems to gather or broadcast values. The `parts` of a large sum are unknown."""
+        if _is_padded_gather(own, total, survivors, self.size()):
+            purpose, replacement = "gather", "all_gather"
+        elif _is_padded_broadcast(parts, accepts_flags=self._job.training.may_be_uneven):
+            purpose = replacement = "broadcast"
+        else:
+            return
         self._job.group.warn_once(
             f"padded {purpose}",
             f"the script seems to {purpose} values by adding zeros to them. If so, they are wrong, because sums are "
@@ -241,24 +256,21 @@ class ElasticProcessGroup(ProcessGroup):
         return total.mul_(counted * size // survivors).div_(counted)
 
 
-def _is_padded_gather(total: Tensor, parts: dict[int, Tensor], headers: list[Header], size: int) -> bool:
-    """Return whether each rank has filled only its own rows of a sum. The `parts` of a large sum are unknown."""
-    if total.dim() == 0 or total.numel() == 0 or len(total) % size:
+def _is_padded_gather(own: Tensor, total: Tensor, survivors: int, size: int) -> bool:
+    """Return whether this rank has filled only its share of the rows of a sum, and other ranks only other rows."""
+    if own.dim() == 0 or own.numel() == 0 or len(own) < size:
         return False
-
-    def owners(tensor: Tensor) -> list[int]:
-        return list(tensor.reshape(size, -1).any(1).nonzero().flatten().tolist())
-
-    survivors = [header["rank"] for header in headers]
-    return owners(total) == survivors and all(owners(part) == [rank] for rank, part in parts.items())
+    own_rows, all_rows = (tensor.reshape(len(own), -1).ne(0).any(1) for tensor in (own, total))
+    is_share = 0 < int(own_rows.sum()) <= -(-len(own) // size)
+    is_exclusive = torch.equal(own[own_rows].to(total), total[own_rows])
+    return is_share and is_exclusive and (survivors == 1 or not torch.equal(own_rows, all_rows))
 
 
-def _is_padded_broadcast(parts: dict[int, Tensor], headers: list[Header]) -> bool:
-    """Return whether only rank 0 has contributed to a sum, other than a flag or its gradients within ``ddp.join()``."""
-    if len(parts) < 2 or not all(header["has_data"] for header in headers):
+def _is_padded_broadcast(parts: dict[int, Tensor], *, accepts_flags: bool) -> bool:
+    """Return whether only rank 0 has contributed to a sum. Within ``ddp.join()``, DDP sums flags itself."""
+    if len(parts) < 2 or [rank for rank, part in parts.items() if part.any()] != [0]:
         return False
-    contributors = [rank for rank, part in parts.items() if part.any()]
-    return contributors == [0] and bool(((parts[0] != 0) & (parts[0] != 1)).any())
+    return not accepts_flags or bool(((parts[0] != 0) & (parts[0] != 1)).any())
 
 
 def _describe(name: str, tensor: Tensor) -> str:

@@ -24,6 +24,9 @@ class Progress:
     batches: int = 0
     samples: int = 0
 
+    def __add__(self, other: Progress) -> Progress:
+        return Progress(self.steps + other.steps, self.batches + other.batches, self.samples + other.samples)
+
 
 class Training:
     """The training state of this process."""
@@ -34,6 +37,8 @@ class Training:
         #: Their optimizers, as an ordered set.
         self.optimizers = WeakKeyDictionary[Optimizer, None]()
         self.progress = Progress()
+        #: The batches since the latest step, unless one ran in training mode. Some scripts train in evaluation mode.
+        self._in_evaluation_mode: Progress | None = Progress()
         #: Whether the script uses ``ddp.join()``, so that the ranks may have different numbers of batches.
         self.may_be_uneven = False
         #: For each rank, this process's progress when that rank last contributed to the model.
@@ -55,15 +60,18 @@ class Training:
         """Return whether the parameters of `optimizer` appear to be the master weights of one of the models."""
         return any(_are_master_weights(optimized_parameters(optimizer), model) for model in self.models)
 
-    def count_batch(self, inputs: Any, dim: int) -> None:
+    def count_batch(self, inputs: Any, dim: int, *, is_training: bool) -> None:
         """Count a forward pass. The size of its first tensor along `dim` is taken as the number of samples."""
-        done = self.progress
-        self.progress = Progress(done.steps, done.batches + 1, done.samples + _batch_size(inputs, dim))
+        batch = Progress(0, 1, _batch_size(inputs, dim))
+        if is_training:
+            self.progress, self._in_evaluation_mode = self.progress + batch, None
+        elif self._in_evaluation_mode is not None:
+            self._in_evaluation_mode += batch
 
     def count_step(self) -> None:
         """Count an optimizer step."""
-        done = self.progress
-        self.progress = Progress(done.steps + 1, done.batches, done.samples)
+        self.progress += Progress(steps=1) + (self._in_evaluation_mode or Progress())
+        self._in_evaluation_mode = Progress()
 
     def count_contributions(self, ranks: Iterable[int]) -> None:
         """Record that the model includes all work of `ranks` so far."""

@@ -1,0 +1,209 @@
+"""What ordinary scripts do around their training loop, on the `torch.distributed` backend."""
+
+import atexit
+import logging
+import pickle
+import sys
+import time
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from logging.handlers import BufferingHandler
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from dunlin._distributed.__main__ import run
+from dunlin._distributed.backend import Backend
+from dunlin._distributed.connection import connect
+from dunlin._distributed.settings import Settings
+from dunlin._parallel.group import Group
+from join_support import assert_identical, await_all_ranks, launch, launcher_rank, mlp, sgd, train
+from test_distributed_backend import batch, in_group, in_successive_groups, kill_rank_1, parameters, train_ddp
+from torch import nn
+from torch.distributed import _functional_collectives
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import update_bn
+
+
+def trained(network, steps=6):
+    model = DistributedDataParallel(network)
+    train(model, sgd(model), map(batch, range(steps)))
+    return model
+
+
+def outer_momentum_of_a_gan(critic_steps):
+    models = [DistributedDataParallel(mlp()) for _ in range(2)]
+    optimizers = list(map(sgd, models))
+    for step, index in enumerate(([0] * critic_steps + [1]) * 4):
+        models[1 - index].eval()
+        train(models[index].train(), optimizers[index], [batch(step)])
+    return [sum(map(torch.norm, it.state_dict().dunlin_outer_momentum.values())) > 0 for it in optimizers]
+
+
+@pytest.mark.parametrize("critic_steps", [1, 3])
+def test_diloco_applies_the_outer_step_to_models_that_take_turns_in_evaluation_mode(critic_steps):
+    settings = Settings("diloco:8,momentum=0.5")
+    assert launch(in_group, settings, outer_momentum_of_a_gan, critic_steps) == [[True, True]] * 2
+
+
+def evaluate_inside_a_wrapper():
+    trained(nn.Sequential(network := mlp()))
+    network[0].eval()
+    local = parameters(network)
+    return local, parameters(network.eval())
+
+
+def test_eval_on_the_only_trained_module_of_a_model_averages_it():
+    local, evaluated = zip(*launch(in_group, Settings("local:4"), evaluate_inside_a_wrapper), strict=True)
+    assert not torch.equal(local[0][0], local[1][0])
+    assert_identical([[sum(values) / 2 for values in zip(*local, strict=True)], *evaluated])
+
+
+def recompute_statistics(resets):
+    """Return the running mean after rank 0 has recomputed it, the one that it saves, and the layer's actual mean."""
+    network, points = trained(mlp(nn.BatchNorm1d(16))).module, batch(0)[0] + 5
+    if launcher_rank() > 0:
+        return None
+    with torch.no_grad():
+        if resets:
+            update_bn([points], network)
+        else:
+            network[1].momentum = 1.0
+            network(points)
+        computed = network[1].running_mean.clone()
+        return computed, network.state_dict()["1.running_mean"].clone(), network[0](points).mean(0)
+
+
+def test_statistics_that_rank_0_recomputes_are_saved():
+    scripts = (partial(recompute_statistics, resets) for resets in (True, False))
+    with_reset, without_reset = launch(in_successive_groups, Settings("local:4"), *scripts)[0]
+    torch.testing.assert_close(with_reset[1:], with_reset[:2])
+    torch.testing.assert_close(without_reset[1], without_reset[0])
+
+
+def save_in_a_thread(model):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(model.state_dict).result()
+
+
+def save_inside_a_collective(model):
+    """Acts like a signal handler that interrupts a barrier."""
+
+    def gather(group, message, original=Group.gather):
+        model.state_dict()
+        return original(group, message)
+
+    with patch.object(Group, "gather", gather):
+        dist.barrier()
+
+
+def save_without_communicating(save):
+    save(trained(mlp()))
+    with pytest.warns(RuntimeWarning, match="in another thread or a signal handler before the last average"):
+        dist.destroy_process_group()
+    return "checked"
+
+
+def test_a_final_save_that_cannot_request_an_average_gives_a_warning():
+    scripts = (partial(save_without_communicating, save) for save in (save_in_a_thread, save_inside_a_collective))
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [["checked"] * 2] * 2
+
+
+def warnings_about_a_sum(values_of):
+    train_ddp(7, kill_rank_1)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for values in values_of(launcher_rank()):
+            dist.all_reduce(values)
+    return [str(warning.message).split()[5] for warning in caught]
+
+
+def ordinary_sums(rank):
+    return [torch.tensor([1.0, 0.0, 0.0]), torch.zeros(3), torch.tensor(rank + 1), torch.ones(3000)]
+
+
+def padded_sums(rank):
+    predictions = torch.zeros(3001)
+    predictions[rank::3] = 1
+    return [torch.tensor([float(rank == 0)]), predictions]
+
+
+@pytest.mark.parametrize(("values_of", "expected"), [(ordinary_sums, []), (padded_sums, ["broadcast", "gather"])])
+def test_a_sum_of_values_that_are_padded_with_zeros_gives_a_warning_after_a_failure(values_of, expected):
+    assert launch(in_group, Settings(), warnings_about_a_sum, values_of, ranks=3) == [expected, None, expected]
+
+
+def train_in_evaluation_mode():
+    train_ddp(9, lambda model, step: kill_rank_1(model.eval(), step))
+    logging.getLogger("dunlin").addHandler(handler := BufferingHandler(100))
+    dist.destroy_process_group()
+    return [record.getMessage() for record in handler.buffer]
+
+
+def test_batches_are_counted_if_the_model_trains_in_evaluation_mode():
+    ((report,),), _ = launch(in_successive_groups, Settings(), train_in_evaluation_mode)
+    assert report.endswith("6 of 9 optimizer steps; 3 of its batches were skipped (about 12 of 36 samples)")
+
+
+def wait_in_a_patient_group():
+    Backend(settings := Settings(), connect(settings))
+    await_all_ranks()
+    dist.init_process_group(timeout=timedelta(seconds=3))
+    patient = dist.new_group(timeout=timedelta(hours=1))
+    time.sleep(6 * (launcher_rank() == 0))
+    ranks = _functional_collectives.all_gather_tensor(torch.tensor([launcher_rank()]), 0, patient).tolist()
+    dist.destroy_process_group()
+    return ranks
+
+
+def test_a_new_group_has_its_own_timeout():
+    assert launch(wait_in_a_patient_group) == [[0, 1]] * 2
+
+
+SETUP = """
+import atexit, pickle, signal, sys
+import torch.distributed as dist
+from test_distributed_backend import launcher_rank, train_ddp
+
+class Config:
+    pass
+
+dist.init_process_group()
+"""
+
+SAVES_AT_EXIT = """
+@atexit.register
+def save():
+    global saved
+    dist.barrier()
+    saved = pickle.dumps(Config())
+    dist.destroy_process_group()
+
+train_ddp(2)
+"""
+
+EXITS_ON_A_SIGNAL = """
+def save(*_):
+    global saved
+    saved = pickle.dumps(Config())
+    sys.exit(0)
+
+signal.signal(signal.SIGTERM, save)
+train_ddp(2 + launcher_rank(), end=lambda _: signal.raise_signal(signal.SIGTERM))
+"""
+
+
+def run_with_exit_handlers(script):
+    atexit._clear()
+    run('{"strategy": "local:4"}', [str(script)])
+    atexit._run_exitfuncs()
+    return type(pickle.loads(sys.modules["__main__"].saved)).__name__
+
+
+@pytest.mark.parametrize("source", [SAVES_AT_EXIT, EXITS_ON_A_SIGNAL], ids=["exit", "signal"])
+def test_a_script_may_save_and_end_in_a_handler(tmp_path, source):
+    (script := tmp_path / "script.py").write_text(SETUP + source)
+    assert launch(run_with_exit_handlers, script) == ["Config"] * 2
