@@ -46,6 +46,8 @@ use layout::Layout;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
+/// The share of ratings with an unknown ID from which the columns of a new file may be in another order than assumed.
+const SUSPICIOUS_UNKNOWN_SHARE: f64 = 0.02;
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
 /// [`LineFormat::parse_fast`].
 const OTHER_ROLE: u8 = 3;
@@ -439,9 +441,15 @@ fn finish(
         .all_gather(split_stats)?
         .into_iter()
         .fold(ParseStats::default(), ParseStats::append);
+    let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
+    let unknown_share = notes.unknown_rows.max(notes.unknown_columns) as f64 / stats.rows as f64;
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
-        Some(Layout { schema, columns, warning, .. }) => {
-            (schema, columns.remark.into_iter().chain(warning).collect())
+        Some(Layout { schema, columns, warning, dialect, .. }) => {
+            let is_order_doubtful = unknown_share >= SUSPICIOUS_UNKNOWN_SHARE
+                && reader.schema.is_some_and(|training| !matching::names_an_id(&dialect.names, training))
+                && !reader.is_in_memory;
+            let order = is_order_doubtful.then(|| matching::assumed_order_remark(columns.by_role));
+            (schema, columns.remark.or(order).into_iter().chain(warning).collect())
         }
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };
@@ -450,7 +458,6 @@ fn finish(
         let rows = count_with_noun(stats.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
-    let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
     let roles = [("user", &data.names.rows), ("item", &data.names.columns)];
     for ((role, ids), rounded_id) in roles.into_iter().zip(&stats.rounded_ids) {
         remarks.extend(id_warnings(role, if reader.is_training() { ids } else { &[] }, rounded_id.as_ref()));

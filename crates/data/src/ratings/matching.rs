@@ -204,10 +204,7 @@ impl NewFile<'_> {
             false => inferred?,
         };
         if !has_same_ids && (is_tie || !is_default) {
-            let [user, item, _] = columns.by_role;
-            columns.remark = Some(format!(
-                "the order of the columns is assumed to be user={user},item={item}; --columns selects another"
-            ));
+            columns.remark = Some(assumed_order_remark(columns.by_role));
         }
         Ok(columns)
     }
@@ -249,6 +246,16 @@ impl NewFile<'_> {
         let fields = self.column(position);
         !fields.is_empty() && fields.iter().all(|field| parse_number(field, self.dialect.decimals).is_none())
     }
+}
+
+/// Returns whether the name of a column in a new file identifies the user or the item.
+pub(super) fn names_an_id(names: &[String], training_schema: &Schema) -> bool {
+    let [user, item, _] = find_training_columns(names, training_schema);
+    !matches!(assign_roles_by_name(names, [user, item, None, None]), [None, None, ..])
+}
+
+pub(super) fn assumed_order_remark([user, item, _]: [usize; 3]) -> String {
+    format!("the order of the columns is assumed to be user={user},item={item}; --columns selects another")
 }
 
 fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {
