@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
-from itertools import takewhile
+from itertools import compress, takewhile
 from typing import Any
 
 from torch import Tensor
@@ -49,25 +49,51 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
             "the script has replaced optimizer.step, but each layer gets its own optimizer; use "
             "optimizer.register_step_pre_hook or register_step_post_hook instead"
         )
-    # A warmup may start at a rate of 0, with which the startup checks could not compare updates.
-    settings = [values | {"lr": values.get("initial_lr", values["lr"])} for values in _settings(optimizer)]
+    return Restriction(optimizer)
 
-    def restrict(parameters: list[Any]) -> Optimizer:
+
+class Restriction:
+    """Creates copies of a script's optimizer that have only some of its parameters."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        # A warmup may start at a rate of 0, with which the startup checks could not compare updates.
+        self._settings = [values | {"lr": values.get("initial_lr", values["lr"])} for values in _settings(optimizer)]
+        self._lists = [_per_parameter_lists(optimizer, group) for group in optimizer.param_groups]
+
+    @property
+    def is_positional(self) -> bool:
+        """Whether an update may depend on the position of a parameter in its group, and so on the frozen ones."""
+        return any(self._lists)
+
+    def __call__(self, parameters: list[Any]) -> Optimizer:
+        optimizer = self._optimizer
         # Constructors do not accept all of their `defaults`, and `copy` would drop the attributes of a subclass.
         part, selected = object.__new__(type(optimizer)), set(parameters)
         vars(part).update(vars(optimizer) | plain_values(vars(optimizer)))
         vars(part).pop("step", None)  # a scheduler binds this attribute to the original optimizer
         vars(part).update({name: OrderedDict() for name in HOOK_ATTRIBUTES})  # `step_hooks` runs them
         part.param_groups = []
-        for group, values in zip(optimizer.param_groups, settings, strict=True):
-            members = [weight for weight in group["params"] if weight in selected]
-            part.param_groups.append({**deepcopy(values), "params": members})
+        for group, values, lists in zip(optimizer.param_groups, self._settings, self._lists, strict=True):
+            is_member = [weight in selected for weight in group["params"]]
+            own_values = values | {name: list(compress(values[name], is_member)) for name in lists}
+            part.param_groups.append({**deepcopy(own_values), "params": list(compress(group["params"], is_member))})
         part.state = defaultdict(
             dict, {key: deepcopy(optimizer.state[key]) for key in selected & optimizer.state.keys()}
         )
         return part
 
-    return restrict
+
+def _per_parameter_lists(optimizer: Optimizer, group: dict[str, Any]) -> list[str]:
+    """Returns the entries of a group that have one item per parameter, and that the optimizer may read."""
+    if type(optimizer).__module__.startswith("torch."):
+        return []
+    # A pair of hyperparameters, such as `betas`, has the same length in the defaults.
+    shared = {name for name, value in optimizer.defaults.items() if isinstance(value, list | tuple) and len(value) == 2}
+    lists = [name for name, value in group.items() if isinstance(value, list | tuple) and name not in shared]
+    return [
+        name for name in lists if name not in ("params", "param_names") and len(group[name]) == len(group["params"])
+    ]
 
 
 def _holds_optimizer(value: object) -> bool:

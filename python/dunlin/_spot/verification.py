@@ -41,7 +41,7 @@ from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, map_tensors, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
 from .optimizer_summaries import changed_entries, state_summaries
-from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
+from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, Restriction, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
 from .step_hooks import describe_custom_code
@@ -70,6 +70,10 @@ _UPDATE_SCALES = (1.0, 1e3, 1e-3, 1.0)
 #: How long gradients keep their sign in the comparisons for a statistic that takes effect slowly, such as the step size
 #: estimate of Prodigy. Short ones come first, because such an estimate can grow exponentially.
 _FLIP_INTERVALS = (8, 24, 64)
+_POSITIONAL_DIFFERENCE = (
+    "the optimizer has lists in its parameter groups, and works differently when it is created per layer and without "
+    "frozen parameters; it must treat each parameter independently of the others, or use dunlin.join"
+)
 
 
 @dataclass
@@ -629,9 +633,17 @@ class _LayerOptimizer:
         load_exactly(self.optimizer, deepcopy(self._initial))
 
     def _create(self) -> Optimizer:
-        if self._index is None:
-            return self._model.optimizer_factory(trainable(nn.ModuleList(self._model.layers)))
-        return self._model.make_optimizer(self._index)
+        if self._index is not None:
+            return self._model.make_optimizer(self._index)
+        layers = nn.ModuleList(self._model.layers)
+        parameters = trainable(layers)
+        if _is_positional(self._model):
+            parameters += [each for each in layers.parameters() if not each.requires_grad and each.grad is None]
+        return self._model.optimizer_factory(parameters)
+
+
+def _is_positional(model: Model) -> bool:
+    return isinstance(model.optimizer_factory, Restriction) and model.optimizer_factory.is_positional
 
 
 @dataclass
@@ -713,7 +725,13 @@ def _swaps_weights(optimizer: Any) -> bool:
 def _compare_updates(model: Model, step: _Step) -> list[str]:
     """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
     update = partial(_update, model, step, [[scale] for scale in _UPDATE_SCALES])
-    expected, moved = update(is_per_layer=False), update(is_per_layer=True, is_moved=True)
+    expected = update(is_per_layer=False)
+    try:
+        moved = update(is_per_layer=True, is_moved=True)
+    except Exception:
+        if _is_positional(model):
+            return [_POSITIONAL_DIFFERENCE]
+        raise
     if expected.swaps_weights:
         return [
             "validation and the result would lack the weights that optimizer.eval() swaps in, because each layer has "
@@ -737,6 +755,8 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
     # An optimizer with stochastic rounding also disagrees with itself.
     if index is None or expected.first_difference(update(is_per_layer=False, seed=1)) is not None:
         return []
+    if _is_positional(model):
+        return [_POSITIONAL_DIFFERENCE]
     return [
         f"the optimizer updates {model.label(index)} differently when it is created per layer; it must treat "
         "each parameter independently of the others (use `clip` to limit the global gradient norm), or the model must "

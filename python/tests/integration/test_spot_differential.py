@@ -2,6 +2,7 @@
 
 import sys
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -241,3 +242,40 @@ def test_a_module_dict_is_an_ordinary_model():
 def test_only_a_true_boolean_from_a_callback_stops_training(result, stops, capfd):
     assert (len(classifier().train(steps=9, callbacks=[lambda _: result])) < 9) == stops
     assert capfd.readouterr().err.count("callbacks[0] returned True") == stops
+
+
+class ScaledSgd(torch.optim.Optimizer):
+    """SGD with a rate for each parameter, which it may divide by the norm of the group's first parameter."""
+
+    def __init__(self, parameters, reads_first):
+        rates = [0.1 * (1 + position) for position in range(len(parameters))]
+        super().__init__([{"params": parameters, "rates": rates}], {"lr": 1.0, "reads_first": reads_first})
+
+    @torch.no_grad()
+    def step(self):
+        """Updates the parameters."""
+        for group in self.param_groups:
+            for weight, rate in zip(group["params"], group["rates"], strict=False):
+                if weight.grad is not None:
+                    weight.sub_(rate * weight.grad / (group["params"][0].norm() if group["reads_first"] else 1))
+
+
+def with_scaled_sgd(reads_first):
+    torch.manual_seed(0)
+    program = classifier(nn.Linear(8, 8), optimizer=partial(ScaledSgd, reads_first=reads_first))
+    program.model[0].requires_grad_(False)
+    return program
+
+
+def test_a_list_in_a_parameter_group_is_divided_with_the_parameters():
+    found, expected = with_scaled_sgd(False), with_scaled_sgd(False)
+    losses = found.train(optimizer=found.optimizer(list(found.model.parameters())))
+    torch.testing.assert_close(losses, expected.train_plain(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+def test_an_optimizer_that_reads_a_frozen_parameter_is_an_error():
+    program = with_scaled_sgd(True)
+    program.model[1].requires_grad_(False)
+    with pytest.raises(ValueError, match="without frozen parameters"):
+        program.train(optimizer=program.optimizer(list(program.model.parameters())))
