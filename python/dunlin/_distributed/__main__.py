@@ -5,6 +5,7 @@ usage: python -m dunlin._distributed SETTINGS (SCRIPT | -m MODULE) [ARGUMENT]...
 
 from __future__ import annotations
 
+import builtins
 import json
 import os
 import runpy
@@ -72,6 +73,7 @@ def _run_to_end(command: list[str], backend: Backend) -> int:
 def _run_script(command: list[str]) -> None:
     """Run `command` as the module ``__main__``, which it remains, so that exit handlers can pickle its classes."""
     main = sys.modules["__main__"] = ModuleType("__main__")
+    vars(main).update(__builtins__=builtins)
     if command[0] == "-m":
         sys.argv = command[1:]
         runpy._run_module_as_main(command[1])  # type: ignore[attr-defined]

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 import os
-import signal
 import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from itertools import chain
+from itertools import chain, pairwise
 from pathlib import Path
 from threading import RLock
+from types import FrameType
 from typing import Any, NoReturn, TypeVar, cast
 
 from .._parallel.group import Group, Header, Interrupted, Mismatch
@@ -225,9 +226,18 @@ class Job:
 
 def _is_ended_by_signal() -> bool:
     """Return whether a signal handler is running, or has raised the exception that is being handled."""
-    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     frames = chain(traceback.walk_stack(sys._getframe()), traceback.walk_tb(sys.exc_info()[2]))
-    return any(frame.f_code in handlers for frame, _ in frames)
+    return any(_is_signal_handler(frame) for frame, _ in frames)
+
+
+def _is_signal_handler(frame: FrameType) -> bool:
+    """Return whether a call has received a signal number and the interrupted frame, as Python passes them."""
+    names, extra_name, _, values = inspect.getargvalues(frame)
+    extra = values.get(extra_name or "")
+    arguments = [*map(values.get, names), *(extra if isinstance(extra, tuple) else ())]
+    return frame.f_back is not None and any(
+        isinstance(number, int) and interrupted is frame.f_back for number, interrupted in pairwise(arguments)
+    )
 
 
 def _has_request(headers: list[Header]) -> bool:

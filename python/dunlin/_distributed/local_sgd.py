@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -47,6 +47,8 @@ class LocalSgd:
         #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
         #: as its moving average.
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
+        #: For each model, the modules inside it whose evaluation counts as that of the model.
+        self._cores = WeakKeyDictionary[nn.Module, WeakSet[nn.Module]]()
         self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
@@ -100,6 +102,7 @@ class LocalSgd:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
         if ignored_buffers is not None:
             self._weights.broadcasting_models[model] = ignored_buffers
+        self._cores[model] = WeakSet(_cores(model))
         if self._has_model(model):
             return
         if self._model_steps:
@@ -112,6 +115,8 @@ class LocalSgd:
 
     def before_forward(self, model: nn.Module) -> None:
         """Record the start of a forward pass in training mode."""
+        # A core that trains in evaluation mode may enter that mode before every step.
+        self._cores[model] = WeakSet(core for core in self._cores.get(model, ()) if core.training)
         if self._is_training(model):
             self._is_in_pass[model] = True
 
@@ -252,11 +257,9 @@ class LocalSgd:
         return any(module is model for model in self._replica.models.values())
 
     def _stands_for(self, module: nn.Module, model: nn.Module) -> bool:
-        """Return whether `module` is `model`, or all that `model` trains, as inside ``torch.compile`` or a loss."""
-        if module is model or self._is_in_pass.get(model):
-            return module is model
-        own = {parameter for parameter in module.parameters() if parameter.requires_grad}
-        return bool(own) and all(parameter in own for parameter in model.parameters() if parameter.requires_grad)
+        """Return whether `module` is `model`, or its core that is about to leave training mode between two passes."""
+        is_core = module.training and module in self._cores.get(model, ()) and not self._is_in_pass.get(model)
+        return module is model or is_core
 
     def _overlaps(self, module: nn.Module) -> bool:
         """Return whether `module` is part of a model or contains such a part, as a ``PeftModel`` around it does."""
@@ -389,10 +392,23 @@ class LocalSgd:
         return True
 
     def _average(self) -> None:
-        self._weights.average(has_trained_since_step=bool(self._is_in_pass))
+        self._weights.average()
         self._idle.record_use(self._replica.slots)
         self._weights.write_average()
         parameters = self._replica.parameters().items()
         self._frozen_checksums = {name: checksum(tensor) for name, tensor in parameters if not tensor.requires_grad}
         self._identical_at, self._next_request = self._steps, self._steps + 1
         self._job.training.count_contributions(self._job.group.participants)
+
+
+def _cores(model: nn.Module) -> Iterator[nn.Module]:
+    """Yield the modules inside `model` that have all its trainable parameters, as in a wrapper that adds a loss."""
+
+    def trains(module: nn.Module, *, recurse: bool) -> bool:
+        # Some classes override `parameters`.
+        return any(parameter.requires_grad for _, parameter in nn.Module.named_parameters(module, recurse=recurse))
+
+    trained = [child for child in model.children() if trains(child, recurse=True)]
+    if len(trained) == 1 and not trains(model, recurse=False):
+        yield trained[0]
+        yield from _cores(trained[0])

@@ -26,6 +26,8 @@ NAME = "dunlin"
 
 #: Tensors with at most this many values are sent with the headers, which saves a round trip.
 _MAX_GATHERED_SUM = 1024
+#: A single survivor cannot tell a padded gather of fewer rows from a list of metrics.
+_MIN_PADDED_ROWS_IF_ALONE = 4
 
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
@@ -197,6 +199,7 @@ class ElasticProcessGroup(ProcessGroup):
                 "gather",
                 f"rank {failed[0]} has failed, so {name} repeats the value of a surviving rank in its place. That "
                 "estimates a metric, but gathered predictions are wrong",
+                even_if_alone=True,
             )
         survivors = list(parts.values())
         parts |= {rank: survivors[index % len(survivors)] for index, rank in enumerate(failed)}
@@ -235,15 +238,23 @@ class ElasticProcessGroup(ProcessGroup):
     def _check_padding(self, own: Tensor, total: Tensor, parts: dict[int, Tensor], survivors: int) -> None:
         """Warn if a sum seems to gather or broadcast values. The `parts` of a large sum are unknown."""
         if _is_padded_gather(own, total, survivors, self.size()):
-            purpose, replacement = "gather", "all_gather"
-        elif _is_padded_broadcast(parts, accepts_flags=self._job.training.may_be_uneven):
-            purpose = replacement = "broadcast"
-        else:
-            return
+            self._warn_about_padding("gather", "all_gather")
+        elif len(parts) > 1 and [rank for rank, part in parts.items() if part.any()] == [0]:
+            if ((parts[0] != 0) & (parts[0] != 1)).any():
+                self._warn_about_padding("broadcast", "broadcast")
+            elif not self._job.training.may_be_uneven:  # Within `ddp.join()`, DDP sums flags itself.
+                self._job.group.warn_once(
+                    "flag",
+                    "the script seems to sum a flag of rank 0. Sums are scaled up to the world size after a rank has "
+                    "failed, so `flag > 0` still works, but `flag == 1` does not",
+                )
+
+    def _warn_about_padding(self, purpose: str, replacement: str) -> None:
         self._job.group.warn_once(
             f"padded {purpose}",
             f"the script seems to {purpose} values by adding zeros to them. If so, they are wrong, because sums are "
             f"scaled up to the world size after a rank has failed; use {replacement} instead",
+            even_if_alone=True,
         )
 
     def _scale_up(self, total: Tensor, headers: list[Header]) -> Tensor:
@@ -262,15 +273,9 @@ def _is_padded_gather(own: Tensor, total: Tensor, survivors: int, size: int) -> 
         return False
     own_rows, all_rows = (tensor.reshape(len(own), -1).ne(0).any(1) for tensor in (own, total))
     is_share = 0 < int(own_rows.sum()) <= -(-len(own) // size)
-    is_exclusive = torch.equal(own[own_rows].to(total), total[own_rows])
-    return is_share and is_exclusive and (survivors == 1 or not torch.equal(own_rows, all_rows))
-
-
-def _is_padded_broadcast(parts: dict[int, Tensor], *, accepts_flags: bool) -> bool:
-    """Return whether only rank 0 has contributed to a sum. Within ``ddp.join()``, DDP sums flags itself."""
-    if len(parts) < 2 or [rank for rank, part in parts.items() if part.any()] != [0]:
-        return False
-    return not accepts_flags or bool(((parts[0] != 0) & (parts[0] != 1)).any())
+    if survivors == 1:
+        return is_share and int(own_rows.sum()) >= _MIN_PADDED_ROWS_IF_ALONE
+    return is_share and torch.equal(own[own_rows].to(total), total[own_rows]) and not torch.equal(own_rows, all_rows)
 
 
 def _describe(name: str, tensor: Tensor) -> str:

@@ -51,25 +51,22 @@ class TrainedWeights:
         """Record the weights after an optimizer step."""
         self._buffers, self._means, self._swapped, self._removed = self._copy_buffers(), {}, [], []
 
-    def average(self, *, has_trained_since_step: bool) -> None:
-        """Average the trained weights with the other ranks. `write_average` applies the result.
-
-        Without a training pass since the latest step, changed running statistics count as swapped in.
-        """
+    def average(self) -> None:
+        """Average the trained weights with the other ranks. `write_average` applies the result."""
         values, changed = self._strategy.trained_values(), self._strategy.changed_slots()
-        buffers, statistics, targets = self._copy_buffers(), self._replica.running_statistics(), self._replica.buffers()
+        buffers = self._copy_buffers()
         self._removed = self._absent([slot for slot in self._replica.slots if slot in values])
         # If all parameters have changed, a constraint cannot be distinguished from a swap.
         if self._constrained.issuperset(changed) and len(changed) < len(values):
             for slot in changed:
                 values[slot].copy_(slot.parameter.detach())
-            swapped_buffers = set() if has_trained_since_step else set(statistics)
         else:
-            self._swapped, swapped_buffers = changed, set(buffers)
-        for name in swapped_buffers & buffers.keys() & self._buffers.keys():
-            if buffers[name].shape == self._buffers[name].shape:
-                buffers[name] = self._buffers[name]
+            self._swapped = changed
+            for name, trained in self._buffers.items():
+                if name in buffers and buffers[name].shape == trained.shape:
+                    buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
+        statistics, targets = self._replica.running_statistics(), self._replica.buffers()
         averaged = statistics.keys() | self.broadcast_buffers().keys()
         buffers = {name: buffer for name, buffer in buffers.items() if name in averaged}
         buffer_means = self._strategy.average(buffers)

@@ -199,9 +199,9 @@ class Group:
         self.member.abort()
         self._resources.close()
 
-    def warn_once(self, topic: str, message: str) -> None:
-        """Issue the first warning about `topic`, unless this worker is alone."""
-        if len(self.participants) > 1 and topic not in self._warned:
+    def warn_once(self, topic: str, message: str, *, even_if_alone: bool = False) -> None:
+        """Issue the first warning about `topic`, by default only if there are other workers."""
+        if (even_if_alone or len(self.participants) > 1) and topic not in self._warned:
             self._warned.add(topic)
             warnings.warn(f"{self.name}: {message}", RuntimeWarning, stacklevel=1)
 

@@ -3,6 +3,7 @@
 import atexit
 import logging
 import pickle
+import signal
 import sys
 import time
 import warnings
@@ -18,6 +19,7 @@ import torch.distributed as dist
 from dunlin._distributed.__main__ import run
 from dunlin._distributed.backend import Backend
 from dunlin._distributed.connection import connect
+from dunlin._distributed.job import JobFailed
 from dunlin._distributed.settings import Settings
 from dunlin._parallel.group import Group
 from join_support import assert_identical, await_all_ranks, launch, launcher_rank, mlp, sgd, train
@@ -50,8 +52,10 @@ def test_diloco_applies_the_outer_step_to_models_that_take_turns_in_evaluation_m
 
 
 def evaluate_inside_a_wrapper():
+    teacher = DistributedDataParallel(mlp()).requires_grad_(False)
     trained(nn.Sequential(network := mlp()))
-    network[0].eval()
+    network[1].parameters = "hidden by an attribute"
+    network[0].eval(), network[1].eval(), teacher.module[0].eval()
     local = parameters(network)
     return local, parameters(network.eval())
 
@@ -62,26 +66,43 @@ def test_eval_on_the_only_trained_module_of_a_model_averages_it():
     assert_identical([[sum(values) / 2 for values in zip(*local, strict=True)], *evaluated])
 
 
-def recompute_statistics(resets):
-    """Return the running mean after rank 0 has recomputed it, the one that it saves, and the layer's actual mean."""
+def train_the_core_in_evaluation_mode():
+    model = DistributedDataParallel(nn.Sequential(network := mlp()))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(3):
+        train(model, optimizer, [batch(step)])
+        model.train()
+        before = parameters(network)
+        network.eval()
+    return all(map(torch.equal, before, parameters(network)))
+
+
+def test_a_core_that_trains_in_evaluation_mode_is_not_averaged_in_every_step():
+    assert launch(in_group, Settings("local:4"), train_the_core_in_evaluation_mode) == [True] * 2
+
+
+def recompute_statistics():
+    """Return the running mean that rank 0 saves after recomputing it, and the actual mean of the layer's input."""
     network, points = trained(mlp(nn.BatchNorm1d(16))).module, batch(0)[0] + 5
     if launcher_rank() > 0:
         return None
-    with torch.no_grad():
-        if resets:
-            update_bn([points], network)
-        else:
-            network[1].momentum = 1.0
-            network(points)
-        computed = network[1].running_mean.clone()
-        return computed, network.state_dict()["1.running_mean"].clone(), network[0](points).mean(0)
+    update_bn([points], network)
+    return network.state_dict()["1.running_mean"].clone(), network[0](points).mean(0).detach()
 
 
 def test_statistics_that_rank_0_recomputes_are_saved():
-    scripts = (partial(recompute_statistics, resets) for resets in (True, False))
-    with_reset, without_reset = launch(in_successive_groups, Settings("local:4"), *scripts)[0]
-    torch.testing.assert_close(with_reset[1:], with_reset[:2])
-    torch.testing.assert_close(without_reset[1], without_reset[0])
+    torch.testing.assert_close(*launch(in_group, Settings("local:4"), recompute_statistics)[0])
+
+
+def sample_in_training_mode():
+    network = trained(mlp(nn.BatchNorm1d(16))).module
+    with torch.no_grad():
+        network(batch(7)[0])
+    return network.state_dict()
+
+
+def test_statistics_of_a_pass_without_gradients_are_averaged():
+    assert_identical(launch(in_group, Settings("local:4"), sample_in_training_mode))
 
 
 def save_in_a_thread(model):
@@ -128,12 +149,18 @@ def ordinary_sums(rank):
 def padded_sums(rank):
     predictions = torch.zeros(3001)
     predictions[rank::3] = 1
-    return [torch.tensor([float(rank == 0)]), predictions]
+    return [torch.tensor([float(rank == 0)]), torch.tensor([0.01 * (rank == 0)]), predictions]
 
 
-@pytest.mark.parametrize(("values_of", "expected"), [(ordinary_sums, []), (padded_sums, ["broadcast", "gather"])])
+@pytest.mark.parametrize(
+    ("values_of", "expected"), [(ordinary_sums, []), (padded_sums, ["sum", "broadcast", "gather"])]
+)
 def test_a_sum_of_values_that_are_padded_with_zeros_gives_a_warning_after_a_failure(values_of, expected):
     assert launch(in_group, Settings(), warnings_about_a_sum, values_of, ranks=3) == [expected, None, expected]
+
+
+def test_a_single_survivor_warns_about_a_padded_gather():
+    assert launch(in_group, Settings(), warnings_about_a_sum, padded_sums) == [["gather"], None]
 
 
 def train_in_evaluation_mode():
@@ -164,7 +191,7 @@ def test_a_new_group_has_its_own_timeout():
 
 
 SETUP = """
-import atexit, pickle, signal, sys
+import atexit, functools, pickle, signal, sys
 import torch.distributed as dist
 from test_distributed_backend import launcher_rank, train_ddp
 
@@ -191,7 +218,7 @@ def save(*_):
     saved = pickle.dumps(Config())
     sys.exit(0)
 
-signal.signal(signal.SIGTERM, save)
+signal.signal(signal.SIGTERM, functools.partial(save, "an argument"))
 train_ddp(2 + launcher_rank(), end=lambda _: signal.raise_signal(signal.SIGTERM))
 """
 
@@ -207,3 +234,21 @@ def run_with_exit_handlers(script):
 def test_a_script_may_save_and_end_in_a_handler(tmp_path, source):
     (script := tmp_path / "script.py").write_text(SETUP + source)
     assert launch(run_with_exit_handlers, script) == ["Config"] * 2
+
+
+def end_unevenly_in_a_function_that_is_also_a_handler(settings):
+    def clean_up(*_):
+        dist.destroy_process_group()
+
+    Backend(settings, connect(settings))
+    dist.init_process_group()
+    signal.signal(signal.SIGTERM, clean_up)
+    train_ddp(2 + launcher_rank())
+    with pytest.raises(JobFailed, match="equally many optimizer steps"):
+        clean_up()
+    return "checked"
+
+
+def test_unequal_steps_are_an_error_without_a_signal(tmp_path):
+    settings = Settings("local:4", state_dir=tmp_path)
+    assert launch(end_unevenly_in_a_function_that_is_also_a_handler, settings) == ["checked"] * 2

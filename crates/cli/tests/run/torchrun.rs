@@ -48,6 +48,7 @@ fn variables_of_torchrun_stand_in_for_absent_flags() {
     };
     assert_eq!(sorted_lines(&start(&[], "3").assert_exit(0).out), ["2 6", "3 6"]);
     assert_eq!(start(&["-n", "1", "--nnodes", "2"], "1:4").assert_exit(0).out, "1 2\n");
+    assert_eq!(start(&["-n", "1", "--standalone"], "3").assert_exit(0).out, "0 1\n");
     assert_contains(&start(&[], "1:4").assert_exit(2).err, "invalid value '1:4' for PET_NNODES");
 }
 

@@ -93,6 +93,11 @@ pub(super) fn fill_from_environment<T, E: Display>(
 impl TorchrunArgs {
     /// Completes these flags from torchrun's environment variables.
     pub(super) fn read_environment(&mut self) -> Result<()> {
+        fill_from_environment(&mut self.max_restarts, "MAX_RESTARTS", str::parse)?;
+        fill_from_environment(&mut self.role, "ROLE", str::parse)?;
+        if self.standalone {
+            return Ok(());
+        }
         let parse_backend = |name: &str| match BACKENDS.contains(&name) {
             true => Ok(name.to_string()),
             false => Err("expected static or c10d"),
@@ -101,11 +106,9 @@ impl TorchrunArgs {
         fill_from_environment(&mut self.node_rank, "NODE_RANK", str::parse)?;
         fill_from_environment(&mut self.master_addr, "MASTER_ADDR", str::parse)?;
         fill_from_environment(&mut self.master_port, "MASTER_PORT", str::parse)?;
-        fill_from_environment(&mut self.max_restarts, "MAX_RESTARTS", str::parse)?;
         fill_from_environment(&mut self.rdzv_backend, "RDZV_BACKEND", parse_backend)?;
         fill_from_environment(&mut self.rdzv_endpoint, "RDZV_ENDPOINT", parse_endpoint)?;
-        fill_from_environment(&mut self.rdzv_id, "RDZV_ID", str::parse)?;
-        fill_from_environment(&mut self.role, "ROLE", str::parse)
+        fill_from_environment(&mut self.rdzv_id, "RDZV_ID", str::parse)
     }
 
     pub(super) fn is_empty(&self) -> bool {
