@@ -42,7 +42,7 @@ pub(crate) struct Input {
     name: String,
     reader: DecodingReader,
     compression: &'static str,
-    /// A warning about parts of the file that are not read.
+    /// The first warning about a file, such as one about parts that are not read.
     remark: Option<String>,
     /// The encoding and line endings of the current file.
     detected: DetectedEncoding,
@@ -162,7 +162,7 @@ impl Input {
         self.compression == WORKBOOK
     }
 
-    /// Returns a warning about parts of the current file that are not read.
+    /// Returns the first warning about the files so far.
     pub(crate) fn remark(&self) -> Option<String> {
         self.remark.clone()
     }
@@ -281,11 +281,13 @@ impl Input {
             return Ok(false);
         };
         let mut next = file.open(&remaining.encoding)?;
+        let mut remark = self.remark.take().or(next.remark.take());
         if let Some(first) = remaining.first.as_ref().filter(|_| file.starts_file()) {
-            skip_header(&mut next, first)?;
+            remark = remark.or(skip_header(&mut next, first)?);
         }
         *self = Input {
             remaining: Some(remaining),
+            remark,
             earlier_encoding: self.non_utf8_encoding(),
             memory: self.memory,
             unchecked_bytes: self.unchecked_bytes,

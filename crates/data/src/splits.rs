@@ -80,7 +80,8 @@ pub(crate) struct FileRange<'a> {
 /// The result of parsing a split, in the form in which it is sent to the other ranks.
 #[derive(Serialize, Deserialize)]
 enum SplitOutcome {
-    Parsed(DetectedFormat),
+    /// The encoding of the split, and its [remark](Input::remark).
+    Parsed(DetectedFormat, Option<String>),
     /// The split ended inside a row.
     Misaligned,
     Failed(SharedError),
@@ -289,6 +290,7 @@ impl<'a> Splits<'a> {
             let _pass = Pass::join(&|| storage::total_bytes(replay.files));
             let parsed = parse(0, true, &mut self.head)?;
             self.encoding = encoding_of(&self.head);
+            self.encoding.remarks.extend(self.head.remark());
             return Ok(parsed.map(|value| vec![value]));
         }
         loop {
@@ -319,9 +321,9 @@ impl<'a> Splits<'a> {
         let combined = self.parse_local(&mut |split| {
             let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
             files.check_unchanged(split)?;
-            Ok(parsed?
-                .map(|value| values.push(value))
-                .map_or_else(SplitOutcome::Retryable, |()| SplitOutcome::Parsed(DetectedFormat::default())))
+            Ok(parsed?.map(|value| values.push(value)).map_or_else(SplitOutcome::Retryable, |()| {
+                SplitOutcome::Parsed(DetectedFormat::default(), None)
+            }))
         })?;
         match combined {
             CombinedOutcome::Parsed(_) => Ok(Ok(values)),
@@ -376,21 +378,25 @@ impl<'a> Splits<'a> {
         for split in self.assignment.local() {
             let outcome = (!has_failed)
                 .then(|| parse_split(split).unwrap_or_else(|error| SplitOutcome::Failed((&error).into())));
-            has_failed = !matches!(outcome, Some(SplitOutcome::Parsed(_)));
+            has_failed = !matches!(outcome, Some(SplitOutcome::Parsed(..)));
             outcomes.push(outcome);
         }
         drop(pass); // Otherwise, a faster thread could add the next pass to this one.
-        let mut encoding = DetectedFormat::default();
+        let (mut encoding, mut first_remark) = (DetectedFormat::default(), None);
         for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
             match outcome.ok_or_else(malformed_message)? {
-                SplitOutcome::Parsed(detected)
-                    if detected.encoding.is_none() && encoding.encoding.is_some() => {}
-                SplitOutcome::Parsed(detected) => encoding = detected,
+                SplitOutcome::Parsed(detected, remark) => {
+                    first_remark = first_remark.or(remark);
+                    if detected.encoding.is_some() || encoding.encoding.is_none() {
+                        encoding = detected;
+                    }
+                }
                 SplitOutcome::Misaligned => return Ok(CombinedOutcome::Misaligned(split)),
                 SplitOutcome::Retryable(problem) => return Ok(CombinedOutcome::Retryable(problem)),
                 SplitOutcome::Failed(error) => return Err(error.into()),
             }
         }
+        encoding.remarks.extend(first_remark);
         Ok(CombinedOutcome::Parsed(encoding))
     }
 
@@ -405,7 +411,7 @@ impl<'a> Splits<'a> {
             let parsed = parse(split, &mut input);
             files.check_unchanged(split)?;
             Ok(match parsed {
-                Ok(Ok(())) => SplitOutcome::Parsed(encoding_of(&input)),
+                Ok(Ok(())) => SplitOutcome::Parsed(encoding_of(&input), input.remark()),
                 _ if input.has_ended_within_file() => SplitOutcome::Misaligned,
                 Ok(Err(problem)) => SplitOutcome::Retryable(problem),
                 Err(error) => return Err(error),
@@ -417,7 +423,6 @@ impl<'a> Splits<'a> {
 fn encoding_of(input: &Input) -> DetectedFormat {
     let mut format = DetectedFormat::default();
     input.non_utf8_encoding().into_iter().for_each(|detected| format.record_encoding(detected));
-    format.remarks.extend(input.remark());
     format
 }
 

@@ -1,11 +1,12 @@
 //! Finds the first row in each file of a table. A later file may or may not repeat the header.
 
 use crate::container::is_columnar;
+use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
-    AmbiguousDialect, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
+    AmbiguousDialect, Decimals, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
 };
 
 /// The first file of a table, which the others must match.
@@ -48,15 +49,15 @@ impl FirstTable {
     }
 }
 
-/// Skips the title lines and header of `next`, if it has any.
+/// Skips the title lines and header of `next`, if it has any. Returns a warning if its numbers may have another format.
 ///
 /// # Errors
 /// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
-pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
+pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Option<String>> {
     let FirstTable { name: file, dialect: first, .. } = table;
     let head = next.first_lines()?;
     if head.trim().is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let dialect = table.sniff_later(&head).map_err(|error| next.file_error(error))?;
     let mismatch = |problem: String| {
@@ -110,7 +111,22 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
     // Do not skip empty rows below the header, because they need predictions too.
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
-    next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())
+    next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())?;
+    let field = (first.decimals == Decimals::Comma).then(|| unexplained_point(&head, &dialect)).flatten();
+    Ok(field.map(|field| {
+        format!(
+            "{field} in {} is read as {}, because {file} has decimal commas; use one number format in all files",
+            next.name(),
+            field.replace('.', "")
+        )
+    }))
+}
+
+/// Returns a number such as `1.250`, if no number in `head` shows whether its point groups thousands.
+fn unexplained_point(head: &str, dialect: &Dialect) -> Option<String> {
+    let mut evidence = DecimalEvidence::default();
+    rows(head, dialect).flatten().flat_map(|row| row.fields).for_each(|field| evidence.add(&field));
+    evidence.unexplained().filter(|field| !field.contains(',')).map(String::from)
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.

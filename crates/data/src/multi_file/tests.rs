@@ -121,6 +121,17 @@ fn files_with_one_column_need_not_show_the_same_separator() {
 }
 
 #[test]
+fn a_file_that_may_have_another_decimal_mark_is_reported() {
+    for (rows, is_reported) in [("1.125;0\n2.250;1\n", true), ("1.125;0\n2,5;1\n", false), ("3;0\n", false)] {
+        let second = format!("x;label\n{rows}");
+        let first = "x;label\n1,5;0\n2,25;1\n";
+        let directory = TestDir::with_files(&[("0.csv", first), ("1.csv", &second), ("2.csv", first)]);
+        let warnings = read(&directory, "").unwrap().1.warnings().concat();
+        assert_eq!(warnings.contains("1.csv is read as 1125"), is_reported, "{warnings}");
+    }
+}
+
+#[test]
 fn mismatched_files_are_named_in_the_error() {
     let files = [
         ("a1.csv", "user,item,rating\n1,1,1\n"),
