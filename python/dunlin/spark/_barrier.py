@@ -51,12 +51,13 @@ class Statistics:
     label_scatter: float = 0.0
     #: The largest label of a row with a positive weight. As in MLlib, it determines the number of classes.
     max_label: float = 0.0
-    #: The largest absolute value of a feature.
-    max_feature: float = 0.0
+    #: The sum of `_columns.spread` over the batches, if it is measured, and the feature that contributes most.
+    spread: float = 0.0
+    widest_feature: int = 0
     #: The distinct sizes of the feature vectors, of which there must be only one.
     sizes: list[int] = field(default_factory=list)
 
-    def add_batch(self, batch: Any) -> None:
+    def add_batch(self, batch: Any, measures_spread: bool = False) -> None:
         """Validates and adds a batch, which may have the columns `features`, `label` and `weight`."""
         names, rows = batch.schema.names, batch.num_rows
         with _columns.checking("weight"):
@@ -72,8 +73,10 @@ class Statistics:
             other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
         if "features" in names:
             with _columns.checking("features"):
-                other.max_feature = _columns.magnitude(batch["features"].field("values").flatten(), "feature")
+                _columns.to_training_values(batch["features"].field("values").flatten(), "feature")
                 other.sizes = np.unique(vector_sizes(batch["features"])).tolist()
+                if measures_spread and len(other.sizes) == 1 and other.sizes[0] > 0:
+                    other.spread, other.widest_feature = _columns.spread(batch["features"], other.sizes[0])
         self.add(other)
 
     def add(self, other: Statistics) -> None:
@@ -85,7 +88,8 @@ class Statistics:
         self.weight += other.weight
         self.squared_weight += other.squared_weight
         self.max_label = max(self.max_label, other.max_label)
-        self.max_feature = max(self.max_feature, other.max_feature)
+        self.widest_feature = other.widest_feature if other.spread > self.spread else self.widest_feature
+        self.spread += other.spread
         self.sizes = sorted({*self.sizes, *other.sizes})
         _columns.check_same_size(self.sizes)
 
@@ -229,7 +233,7 @@ def _train(
 
     def prepared() -> Iterator[Any]:
         for batch in batches:
-            local.add_batch(batch)
+            local.add_batch(batch, estimator._measures_spread)
             yield estimator._prepare(batch)
 
     with Spool(rank, os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or None) as spool:

@@ -46,6 +46,11 @@ class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.Def
     def __init__(self, **params: Any) -> None:
         CommonParams.__init__(self, **params)
 
+    @property
+    def _measures_spread(self) -> bool:
+        """Whether the statistics must include the `spread` of the features."""
+        return False
+
     def _select(self, dataset: DataFrame) -> dict[str, Column]:
         """Returns the columns to train on, by the names under which the CLI reads them."""
         columns = {"features": _columns.vectors(dataset, self._get("featuresCol"))}

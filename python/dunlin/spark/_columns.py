@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 #: The smallest and the largest positive number in single precision, in which training stores its data.
 MIN_SINGLE, MAX_SINGLE = float(np.finfo(np.float32).smallest_subnormal), float(np.finfo(np.float32).max)
+#: The number of rows of a batch from which `spread` takes the typical values.
+_TYPICAL_ROWS = 64
 
 
 def column(name: str) -> Column:
@@ -110,23 +112,16 @@ def to_numpy(array: Any, role: str) -> NDArray[Any]:
     return values
 
 
-def magnitude(array: Any, role: str) -> float:
-    """Returns the largest absolute value in an Arrow array, which must be within the range of single precision."""
-    values = array.to_numpy(zero_copy_only=False)
-    low, high = float(values.min(initial=0)), float(values.max(initial=0))
-    if not -MAX_SINGLE <= low <= high <= MAX_SINGLE:  # Null has become NaN.
+def to_training_values(array: Any, role: str) -> NDArray[Any]:
+    """Converts an Arrow array like `to_numpy`, and checks that its numbers are within the range of single precision."""
+    values: NDArray[Any] = array.to_numpy(zero_copy_only=False)
+    if not -MAX_SINGLE <= values.min(initial=0) <= values.max(initial=0) <= MAX_SINGLE:  # Null has become NaN.
         largest = values[np.abs(to_numpy(array, role)).argmax()]
         raise ValueError(
             f"the {role} {largest:g} is outside the range of single precision, ±{MAX_SINGLE:.2g}; "
             "scale the column or remove such rows"
         )
-    return max(-low, high)
-
-
-def to_training_values(array: Any, role: str) -> NDArray[Any]:
-    """Converts an Arrow array like `to_numpy`, and checks that its numbers are within the range of single precision."""
-    magnitude(array, role)
-    return np.asarray(array.to_numpy(zero_copy_only=False))
+    return values
 
 
 def check_same_size(sizes: Iterable[int]) -> None:
@@ -159,6 +154,25 @@ def to_matrix(array: Any, size: int) -> Any:
         return values.reshape(-1, size)
     offsets = np.append(0, array.field("values").value_lengths().to_numpy().cumsum())
     return scipy.sparse.csr_matrix((values, feature_indices(array, size), offsets), shape=(len(array), size))
+
+
+def spread(array: Any, size: int) -> tuple[float, int]:
+    """Returns the largest sum of squares of a feature, in units of its typical value, and that feature.
+
+    The typical value is the geometric mean of the nonzeros in the first rows, which outliers barely change.
+    """
+    matrix = to_matrix(array, size)
+    _, features, values = scipy.sparse.find(matrix[:_TYPICAL_ROWS])
+    features, positions = np.unique(features, return_inverse=True)
+    if not len(features):
+        return 0.0, 0
+    log_means = np.bincount(positions, np.log(np.abs(values))) / np.bincount(positions)
+    if scipy.sparse.issparse(matrix):
+        squares = np.bincount(matrix.indices, np.square(matrix.data, dtype=np.float64))
+    else:
+        squares = np.einsum("ij,ij->j", matrix, matrix, dtype=np.float64)
+    ratios = squares[features] / np.exp(2 * np.maximum(log_means, np.log(MIN_SINGLE)))
+    return float(ratios.max()), int(features[ratios.argmax()])
 
 
 def to_lists(matrix: NDArray[Any]) -> Any:

@@ -26,10 +26,9 @@ if TYPE_CHECKING:
 
 #: The largest value of the setting `c`, which stands for no penalty.
 _MAX_C = 1e9
-#: `_MAX_C` can shrink a coefficient noticeably only if it exceeds this value after standardization.
-_MAX_STANDARDIZED_COEFFICIENT = 5e3
-#: The standard deviations cost another pass, which is made if a feature value exceeds this times the number of rows.
-_EXTREME_VALUE_PER_ROW = 100
+#: The penalty of `_MAX_C` shrinks a coefficient by about 1% if the mean square of its feature, relative to a typical
+#: value, is this times the total weight.
+_MAX_SPREAD = 1e6
 #: The largest class label. Single precision cannot represent every integer above it.
 _MAX_LABEL = 2**24
 #: The largest `regParam` that may take the place of a smaller one.
@@ -68,36 +67,6 @@ def _linear_function(trained: _core.Trained, table: str, features: int) -> tuple
 def _margins(arrays: Arrays, vectors: Any) -> Any:
     coefficients = arrays["coefficients"]
     return _columns.to_matrix(vectors, coefficients.shape[1]) @ coefficients.T + arrays["intercepts"]
-
-
-class _LinearEstimator(Estimator):
-    def _deviations(self, dataset: DataFrame) -> NDArray[Any] | None:
-        """Returns the standard deviation of each feature.
-
-        This skips invalid rows, which training reports, and returns `None` if no row is left.
-        """
-        name, weight = self._get("featuresCol"), self._select(dataset).get("weight", functions.lit(1.0))
-        vector, vector_type = _columns.resolve(dataset, name)
-        size = _columns.size_of(_columns.vectors(dataset, name))
-        is_valid = vector.isNotNull() & (size > 0) & weight.between(_columns.MIN_SINGLE, _columns.MAX_SINGLE)
-        if not isinstance(vector_type, VectorUDT):
-            is_valid &= functions.forall(vector, lambda value: value.isNotNull())
-            vector = array_to_vector(vector)
-        # MLlib uses the population variance, and `Summarizer` returns the sample variance.
-        correction = 1 - functions.sum(weight * weight) / functions.sum(weight) ** 2
-        # `Summarizer` fails on vectors of different sizes, and in a global aggregate without rows.
-        groups = dataset.where(is_valid).groupBy(size.alias("size"))
-        summaries = groups.agg(Summarizer.variance(vector, weight), correction).take(2)
-        if not summaries:
-            return None
-        try:
-            _columns.check_same_size(summary["size"] for summary in summaries)
-        except ValueError as error:
-            raise ValueError(self._translate(str(error))) from None
-        _, variances, factor = summaries[0]
-        # Rounding hides the order in which Spark added the rows.
-        with np.errstate(over="ignore"):
-            return np.asarray(np.sqrt(variances.toArray() * factor).astype(np.float32), np.float64)
 
 
 class _LinearModel(Model):
@@ -166,30 +135,26 @@ class LogisticRegressionModel(_LinearModel, _LogisticParams):
         return self._map(dataset, self._features(dataset), predict, outputs)
 
 
-class LogisticRegression(_LinearEstimator, _LogisticParams):
+class LogisticRegression(Estimator, _LogisticParams):
     """Binomial or multinomial logistic regression on the labels 0, 1, 2 and so on."""
 
     _model_class = LogisticRegressionModel
 
+    @property
+    def _measures_spread(self) -> bool:
+        return not self._get("regParam")
+
     def _fit(self, dataset: DataFrame) -> Any:
         model = super()._fit(dataset)
         statistics = Statistics(**model._record["statistics"])
-        if not self._get("regParam") and statistics.max_feature > _EXTREME_VALUE_PER_ROW * statistics.rows:
-            self._warn_about_shrinkage(model._arrays["coefficients"], dataset)
-        return model
-
-    def _warn_about_shrinkage(self, coefficients: NDArray[Any], dataset: DataFrame) -> None:
-        """Warns if extreme values have inflated a standard deviation so much that the penalty of `_MAX_C` matters."""
-        if (deviations := self._deviations(dataset)) is None:
-            return
-        standardized = np.abs(coefficients).max(axis=0) * deviations
-        if standardized.max() > _MAX_STANDARDIZED_COEFFICIENT:
+        if statistics.spread / statistics.rows > _MAX_SPREAD * statistics.weight:
             warn(
-                f"feature {standardized.argmax()} has extreme values, so its coefficient may be too small: regParam=0 "
-                "keeps a tiny penalty on the standardized features. Clip or transform the feature, or pass "
+                f"feature {statistics.widest_feature} has extreme values, so its coefficient may be too small: "
+                "regParam=0 keeps a tiny penalty on the standardized features. Clip or transform the feature, or pass "
                 "regParam=1e-9 and standardization=False",
                 RuntimeWarning,
             )
+        return model
 
     @property
     def _scale(self) -> float:
@@ -255,7 +220,7 @@ class LinearRegressionModel(_LinearModel, _RegressionParams):
         return self._map(dataset, self._features(dataset), _margins, lambda values: {name: values[0]})
 
 
-class LinearRegression(_LinearEstimator, _RegressionParams):
+class LinearRegression(Estimator, _RegressionParams):
     """Least squares with an optional elastic net penalty."""
 
     _model_class = LinearRegressionModel
@@ -265,10 +230,38 @@ class LinearRegression(_LinearEstimator, _RegressionParams):
     def _fit(self, dataset: DataFrame) -> Any:
         estimator = self.copy()
         # Without an intercept, `lasso` would scale a feature by its root mean square, not by its standard deviation.
-        needs_factors = self._get("standardization") and self._get("regParam") and not self._get("fitIntercept")
-        if needs_factors and (deviations := self._deviations(dataset)) is not None:
-            estimator._factors = 1 / np.where(deviations > 0, deviations, np.inf)
+        if self._get("standardization") and self._get("regParam") and not self._get("fitIntercept"):
+            estimator._factors = self._inverse_deviations(dataset)
         return Estimator._fit(estimator, dataset)
+
+    def _inverse_deviations(self, dataset: DataFrame) -> NDArray[Any] | None:
+        """Returns the inverse standard deviation of each feature, or 0 if it is constant.
+
+        This skips invalid rows, which training reports, and returns `None` if no row is left.
+        """
+        name, weight = self._get("featuresCol"), self._select(dataset).get("weight", functions.lit(1.0))
+        vector, vector_type = _columns.resolve(dataset, name)
+        size = _columns.size_of(_columns.vectors(dataset, name))
+        is_valid = vector.isNotNull() & (size > 0) & weight.between(_columns.MIN_SINGLE, _columns.MAX_SINGLE)
+        if not isinstance(vector_type, VectorUDT):
+            is_valid &= functions.forall(vector, lambda value: value.isNotNull())
+            vector = array_to_vector(vector)
+        # MLlib uses the population variance, and `Summarizer` returns the sample variance.
+        correction = 1 - functions.sum(weight * weight) / functions.sum(weight) ** 2
+        # `Summarizer` fails on vectors of different sizes, and in a global aggregate without rows.
+        groups = dataset.where(is_valid).groupBy(size.alias("size"))
+        summaries = groups.agg(Summarizer.variance(vector, weight), correction).take(2)
+        if not summaries:
+            return None
+        try:
+            _columns.check_same_size(summary["size"] for summary in summaries)
+        except ValueError as error:
+            raise ValueError(self._translate(str(error))) from None
+        _, variances, factor = summaries[0]
+        # Rounding hides the order in which Spark added the rows.
+        with np.errstate(over="ignore"):
+            deviations = np.sqrt(variances.toArray() * factor).astype(np.float32).astype(np.float64)
+        return 1 / np.where(deviations > 0, deviations, np.inf)
 
     def _prepare(self, batch: Any) -> Any:
         if self._factors is None:

@@ -126,10 +126,13 @@ def test_a_coefficient_that_an_extreme_value_shrinks_gives_a_warning(spark, recw
         return LogisticRegression(numWorkers=1, **options).fit(frame).coefficients[0]
 
     expected = fit(1.7e9 + 3e7 * x) * 3e7
+    outlier = np.argmax(x * labels)
+    x[outlier] = 99_999
+    assert fit(x) == pytest.approx(expected, rel=0.05)
     assert not [warning for warning in recwarn if "extreme" in str(warning.message)]
-    x[np.argmax(x * labels)] = 99_999_999
+    x[outlier] = 999_999_999
     with pytest.warns(RuntimeWarning, match="feature 0 has extreme values"):
-        assert fit(x) < expected / 2
+        assert fit(x * 1e-6) * 1e-6 < expected / 2
     assert fit(x, regParam=1e-9, standardization=False) == pytest.approx(expected, rel=0.05)
 
 
