@@ -10,10 +10,29 @@ from torch.optim import Optimizer
 
 from .._checksum import checksum
 from .codec import is_dense
-from .reachable_state import changed_paths
+from .reachable_state import changed_paths, sampled_values
 
 #: For each path in an optimizer's state: its name if it is an entry of a parameter, and a summary of its value.
 StateSummaries = dict[str, tuple[str | None, object]]
+
+#: Hashing larger tensors around every callback would slow a step down.
+_MAX_HASHED_ELEMENTS = 1 << 14
+
+
+class _LargeTensor:
+    """A sample of a tensor, which differs from an earlier one after any in-place operation too."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._tensor, self._sample = tensor, sampled_values(tensor)
+        self._version = None if tensor.is_inference() else tensor._version
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _LargeTensor) or self._sample != other._sample:
+            return False
+        return self._tensor is not other._tensor or self._version == other._version
+
+    def __hash__(self) -> int:
+        return hash(self._sample)
 
 
 def state_summaries(optimizer: Optimizer, by_entry: bool = True) -> StateSummaries:
@@ -41,7 +60,9 @@ def changed_entries(old: StateSummaries, new: StateSummaries) -> dict[str, str |
 def summarize(value: object) -> object:
     """Describes the plain data, dense tensors and functions in a value, in a way that is the same for a copy."""
     if isinstance(value, Tensor):
-        return checksum(value) if is_dense(value) else None
+        if not is_dense(value):
+            return None
+        return checksum(value) if value.numel() <= _MAX_HASHED_ELEMENTS else _LargeTensor(value)
     if isinstance(value, Mapping):
         return [(summarize(key), summarize(item)) for key, item in value.items()]
     if isinstance(value, list | tuple):

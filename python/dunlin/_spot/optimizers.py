@@ -74,9 +74,13 @@ class Restriction:
         vars(part).pop("step", None)  # a scheduler binds this attribute to the original optimizer
         vars(part).update({name: OrderedDict() for name in HOOK_ATTRIBUTES})  # `step_hooks` runs them
         part.param_groups = []
+        # Hyperparameters such as `betas` may have as many items as a group by chance.
+        shared = {name for name, value in optimizer.defaults.items() if isinstance(value, list | tuple)}
         for group, values, lists in zip(optimizer.param_groups, self._settings, self._lists, strict=True):
             is_member = [weight in selected for weight in group["params"]]
-            own_values = values | {name: list(compress(values[name], is_member)) for name in lists}
+            own_values = values | {
+                name: list(compress(values[name], is_member)) for name in lists if name not in shared
+            }
             part.param_groups.append({**deepcopy(own_values), "params": list(compress(group["params"], is_member))})
         part.state = defaultdict(
             dict, {key: deepcopy(optimizer.state[key]) for key in selected & optimizer.state.keys()}
@@ -88,12 +92,8 @@ def _per_parameter_lists(optimizer: Optimizer, group: dict[str, Any]) -> list[st
     """Returns the entries of a group that have one item per parameter, and that the optimizer may read."""
     if type(optimizer).__module__.startswith("torch."):
         return []
-    # A pair of hyperparameters, such as `betas`, has the same length in the defaults.
-    shared = {name for name, value in optimizer.defaults.items() if isinstance(value, list | tuple) and len(value) == 2}
-    lists = [name for name, value in group.items() if isinstance(value, list | tuple) and name not in shared]
-    return [
-        name for name in lists if name not in ("params", "param_names") and len(group[name]) == len(group["params"])
-    ]
+    lists = {name: value for name, value in group.items() if isinstance(value, list | tuple) and value}
+    return [name for name in lists.keys() - {"params", "param_names"} if len(lists[name]) == len(group["params"])]
 
 
 def _holds_optimizer(value: object) -> bool:
