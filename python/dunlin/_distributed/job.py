@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from itertools import chain, pairwise
+from itertools import chain
 from pathlib import Path
 from threading import RLock
 from types import FrameType
@@ -231,13 +231,11 @@ def _is_ended_by_signal() -> bool:
 
 
 def _is_signal_handler(frame: FrameType) -> bool:
-    """Return whether a call has received a signal number and the interrupted frame, as Python passes them."""
+    """Return whether a call has received the frame that it has interrupted, as a signal handler does."""
     names, extra_name, _, values = inspect.getargvalues(frame)
     extra = values.get(extra_name or "")
     arguments = [*map(values.get, names), *(extra if isinstance(extra, tuple) else ())]
-    return frame.f_back is not None and any(
-        isinstance(number, int) and interrupted is frame.f_back for number, interrupted in pairwise(arguments)
-    )
+    return frame.f_back is not None and any(argument is frame.f_back for argument in arguments)
 
 
 def _has_request(headers: list[Header]) -> bool:

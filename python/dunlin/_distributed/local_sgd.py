@@ -47,8 +47,8 @@ class LocalSgd:
         #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
         #: as its moving average.
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
-        #: For each model, the modules inside it whose evaluation counts as that of the model.
-        self._cores = WeakKeyDictionary[nn.Module, WeakSet[nn.Module]]()
+        #: For each model, its `_cores`, and whether each was in training mode during the model's latest training pass.
+        self._cores = WeakKeyDictionary[nn.Module, WeakKeyDictionary[nn.Module, bool]]()
         self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
@@ -102,7 +102,7 @@ class LocalSgd:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
         if ignored_buffers is not None:
             self._weights.broadcasting_models[model] = ignored_buffers
-        self._cores[model] = WeakSet(_cores(model))
+        self._cores[model] = WeakKeyDictionary(dict.fromkeys(_cores(model), True))
         if self._has_model(model):
             return
         if self._model_steps:
@@ -115,8 +115,8 @@ class LocalSgd:
 
     def before_forward(self, model: nn.Module) -> None:
         """Record the start of a forward pass in training mode."""
-        # A core that trains in evaluation mode may enter that mode before every step.
-        self._cores[model] = WeakSet(core for core in self._cores.get(model, ()) if core.training)
+        if cores := self._cores.get(model):
+            cores.update({core: core.training for core in cores})
         if self._is_training(model):
             self._is_in_pass[model] = True
 
@@ -258,7 +258,8 @@ class LocalSgd:
 
     def _stands_for(self, module: nn.Module, model: nn.Module) -> bool:
         """Return whether `module` is `model`, or its core that is about to leave training mode between two passes."""
-        is_core = module.training and module in self._cores.get(model, ()) and not self._is_in_pass.get(model)
+        # A core that trains in evaluation mode may enter that mode before every step.
+        is_core = module.training and self._cores[model].get(module, False) and not self._is_in_pass.get(model)
         return module is model or is_core
 
     def _overlaps(self, module: nn.Module) -> bool:
@@ -404,11 +405,12 @@ class LocalSgd:
 def _cores(model: nn.Module) -> Iterator[nn.Module]:
     """Yield the modules inside `model` that have all its trainable parameters, as in a wrapper that adds a loss."""
 
-    def trains(module: nn.Module, *, recurse: bool) -> bool:
+    def trainable(module: nn.Module) -> set[Tensor]:
         # Some classes override `parameters`.
-        return any(parameter.requires_grad for _, parameter in nn.Module.named_parameters(module, recurse=recurse))
+        return {parameter for _, parameter in nn.Module.named_parameters(module) if parameter.requires_grad}
 
-    trained = [child for child in model.children() if trains(child, recurse=True)]
-    if len(trained) == 1 and not trains(model, recurse=False):
-        yield trained[0]
-        yield from _cores(trained[0])
+    if parameters := trainable(model):
+        for child in model.children():
+            if trainable(child) == parameters:
+                yield child
+                yield from _cores(child)

@@ -53,7 +53,12 @@ def test_diloco_applies_the_outer_step_to_models_that_take_turns_in_evaluation_m
 
 def evaluate_inside_a_wrapper():
     teacher = DistributedDataParallel(mlp()).requires_grad_(False)
-    trained(nn.Sequential(network := mlp()))
+    wrapper = nn.Sequential(network := mlp())
+    wrapper.forward, wrapper.head = network.forward, network[2]
+    model = trained(wrapper, steps=0)
+    network.eval()
+    train(model, sgd(model), [batch(0)])
+    train(model.train(), sgd(model), map(batch, range(5)))
     network[1].parameters = "hidden by an attribute"
     network[0].eval(), network[1].eval(), teacher.module[0].eval()
     local = parameters(network)
