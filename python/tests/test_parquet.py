@@ -377,6 +377,11 @@ def test_ids_from_a_csv_file_keep_their_spaces(tmp_path):
     assert copied_ids(data, tmp_path) == pd.read_csv(data)["id"].tolist() == ["A1", "A1  ", " A1", "A1 "]
 
 
+def test_ids_from_a_csv_file_have_no_line_ending(tmp_path):
+    (data := tmp_path / "rows.csv").write_bytes(b"x,label,id\r\r\n1,0,A\r\r\n2,1,B\r\r\n")
+    assert copied_ids(data, tmp_path) == ["A", "B"]
+
+
 def test_directory_values_that_hashing_merges_give_a_warning(tmp_path):
     frame = pd.DataFrame({"x": np.arange(600.0), "label": [0, 1] * 300, "version": ["1.1", "1.10"] * 300})
     frame.to_parquet(tmp_path / "rows", partition_cols=["version"])

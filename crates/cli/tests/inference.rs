@@ -260,10 +260,12 @@ fn unknown_ids_in_unnamed_columns_are_reported_with_the_assumed_order() {
     let dir = TestDir::new();
     dir.write("train.csv", "1,1,3\n1,3,4\n2,2,5\n2,3,1\n");
     stdout(&dir, "train mf --train train.csv --epochs 1 --out m");
-    for (text, is_doubtful) in [("3,1,4\n", true), ("1,3,4\n", false), ("user,item,rating\n3,1,4\n", false)] {
+    for (text, is_doubtful) in
+        [("3,1,4\n", true), ("1,3,4\n", false), ("u,i,4\n", false), ("user,item,rating\n3,1,4\n", false)]
+    {
         dir.write("new.csv", text);
         let output = dir.run_line("eval m new.csv").assert_exit(0);
-        assert_eq!(output.err.contains("assumed to be user=0,item=1"), is_doubtful, "{output}");
+        assert_eq!(output.err.contains("are read as user=0,item=1"), is_doubtful, "{output}");
     }
 }
 

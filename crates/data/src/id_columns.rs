@@ -421,7 +421,8 @@ impl IdRecorder<'_> {
     /// Handles a line after which the parser has `rows` rows, including dropped ones. The parser adds rows
     /// without values only once another row follows; they get empty IDs.
     pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> ParseResult<()> {
-        if !self.splitter.add(line)? {
+        // On Windows, Python's `csv` module can end a line with two carriage returns.
+        if !self.splitter.add(line.strip_suffix(b"\r").unwrap_or(line))? {
             return Ok(());
         }
         let spool = &mut self.spool;

@@ -46,18 +46,22 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
                 None => all.push(line.to_string()),
             }
         }
-        return Ok(Some(all));
+        return Ok(Some(without_leading_empty_files(all)));
     }
-    let Some(mut files) = find(source)? else { return Ok(None) };
+    let Some(files) = find(source)? else { return Ok(None) };
     if files.is_empty() {
         return Err(Error::Data(match Path::new(source).is_dir() {
             true => format!("{source} is a directory without data files"),
             false => format!("{source}: no files match this pattern"),
         }));
     }
-    // Spark and Hadoop write an empty file for an empty partition.
+    Ok(Some(without_leading_empty_files(files)))
+}
+
+/// Spark and Hadoop write an empty file for an empty partition.
+fn without_leading_empty_files(mut files: Vec<String>) -> Vec<String> {
     files.drain(..files.iter().position(|name| has_data(name)).unwrap_or(0));
-    Ok(Some(files))
+    files
 }
 
 /// Returns false only for a file that is known to have 0 bytes, or to decompress to none.

@@ -444,11 +444,10 @@ fn finish(
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
     let unknown_share = notes.unknown_rows.max(notes.unknown_columns) as f64 / stats.rows as f64;
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
-        Some(Layout { schema, columns, warning, dialect, .. }) => {
-            let is_order_doubtful = unknown_share >= SUSPICIOUS_UNKNOWN_SHARE
-                && reader.schema.is_some_and(|training| !matching::names_an_id(&dialect.names, training))
-                && !reader.is_in_memory;
-            let order = is_order_doubtful.then(|| matching::assumed_order_remark(columns.by_role));
+        Some(Layout { schema, columns, warning, may_have_swapped_ids, .. }) => {
+            let [user, item, _] = columns.by_role;
+            let order = (may_have_swapped_ids && unknown_share >= SUSPICIOUS_UNKNOWN_SHARE)
+                .then(|| format!("the columns have no known names, and are read as user={user},item={item}"));
             (schema, columns.remark.or(order).into_iter().chain(warning).collect())
         }
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),

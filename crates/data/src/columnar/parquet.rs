@@ -196,15 +196,17 @@ impl RowGroup<'_> {
     }
 }
 
-/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, unless the file stores its Arrow
-/// types. Nanoseconds would wrap around outside the years 1677 to 2262.
+/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, unless Arrow or pandas has
+/// recorded the types. Nanoseconds would wrap around outside the years 1677 to 2262.
 fn with_int96_as_microseconds(metadata: ArrowReaderMetadata) -> parquet::errors::Result<ArrowReaderMetadata> {
     let properties = metadata.metadata().file_metadata().key_value_metadata();
-    let has_arrow_types =
-        properties.into_iter().flatten().any(|property| property.key == ARROW_SCHEMA_META_KEY);
+    let has_types = properties
+        .into_iter()
+        .flatten()
+        .any(|property| [ARROW_SCHEMA_META_KEY, "pandas"].contains(&&*property.key));
     let columns = metadata.parquet_schema().root_schema().get_fields();
     let is_int96 = |column: &TypePtr| column.is_primitive() && column.get_physical_type() == Type::INT96;
-    if has_arrow_types || !columns.iter().any(is_int96) {
+    if has_types || !columns.iter().any(is_int96) {
         return Ok(metadata);
     }
     let fields =

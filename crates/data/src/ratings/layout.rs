@@ -25,6 +25,7 @@ pub(super) struct Layout {
     pub(super) hints: Hints,
     pub(super) schema: Schema,
     pub(super) warning: Option<String>,
+    pub(super) may_have_swapped_ids: bool,
 }
 
 impl Layout {
@@ -58,8 +59,9 @@ impl Layout {
         let training_schema = reader.schema.unwrap_or(&empty);
         let training_decimals =
             training_decimal_comma(reader).filter(|_| reader.options.decimal_comma.is_none());
-        let mut columns =
-            NewFile { file, dialect: &dialect, sample, reader, group, training_schema }.find_columns()?;
+        let new_file = NewFile { file, dialect: &dialect, sample, reader, group, training_schema };
+        let mut columns = new_file.find_columns()?;
+        let may_have_swapped_ids = new_file.may_have_swapped_ids(columns.by_role);
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, training_schema) {
             let name = &columns.rating;
@@ -104,7 +106,7 @@ impl Layout {
         if let Some(parent) = reader.parent_schema().filter(|_| dialect.names.is_empty()) {
             inherit_column_names(&mut schema, parent);
         }
-        Ok(Layout { dialect, columns, hints, schema, warning })
+        Ok(Layout { dialect, columns, hints, schema, warning, may_have_swapped_ids })
     }
 }
 

@@ -87,6 +87,14 @@ impl NewFile<'_> {
         }
     }
 
+    /// Returns whether no name identifies an ID of this new file, and both are numbers, so that one may pass for the other.
+    pub(super) fn may_have_swapped_ids(&self, [user, item, _]: [usize; 3]) -> bool {
+        let names = &self.dialect.names;
+        let [known_user, known_item, _] = find_training_columns(names, self.training_schema);
+        matches!(assign_roles_by_name(names, [known_user, known_item, None, None]), [None, None, ..])
+            && !(self.reader.is_in_memory || self.has_only_text(user) || self.has_only_text(item))
+    }
+
     fn may_lack_rating(&self) -> bool {
         !self.reader.is_training() || self.reader.options.is_implicit_feedback()
     }
@@ -204,7 +212,10 @@ impl NewFile<'_> {
             false => inferred?,
         };
         if !has_same_ids && (is_tie || !is_default) {
-            columns.remark = Some(assumed_order_remark(columns.by_role));
+            let [user, item, _] = columns.by_role;
+            columns.remark = Some(format!(
+                "the order of the columns is assumed to be user={user},item={item}; --columns selects another"
+            ));
         }
         Ok(columns)
     }
@@ -246,16 +257,6 @@ impl NewFile<'_> {
         let fields = self.column(position);
         !fields.is_empty() && fields.iter().all(|field| parse_number(field, self.dialect.decimals).is_none())
     }
-}
-
-/// Returns whether the name of a column in a new file identifies the user or the item.
-pub(super) fn names_an_id(names: &[String], training_schema: &Schema) -> bool {
-    let [user, item, _] = find_training_columns(names, training_schema);
-    !matches!(assign_roles_by_name(names, [user, item, None, None]), [None, None, ..])
-}
-
-pub(super) fn assumed_order_remark([user, item, _]: [usize; 3]) -> String {
-    format!("the order of the columns is assumed to be user={user},item={item}; --columns selects another")
 }
 
 fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {

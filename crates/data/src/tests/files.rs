@@ -14,8 +14,11 @@ fn empty_compressed_parts_are_skipped() {
     for (name, text) in [("0.csv.gz", ""), ("1.csv.gz", "x,label\n1,0\n2,1\n"), ("2.csv.gz", "")] {
         directory.write(name, &gzip(text.as_bytes()));
     }
-    let (data, _) = read_with_notes(&directory.path(""), &ReadOptions::default(), None).unwrap();
-    assert_eq!(data.shape.rows, 2);
+    for source in
+        [directory.path(""), format!("{}\n{}", directory.path("0.csv.gz"), directory.path("1.csv.gz"))]
+    {
+        assert_eq!(read_with_notes(&source, &ReadOptions::default(), None).unwrap().0.shape.rows, 2);
+    }
 }
 
 #[test]
