@@ -24,6 +24,9 @@ const MAX_BAND_WIDTH: f64 = 1e-3;
 const MIN_MAGNITUDE_WITH_OUTLIERS: f64 = 1e4;
 /// The number of values that are not held against a band while rows are added, because the first may be outliers.
 const GRACE_VALUES: u64 = 8;
+/// The number of values after which a band that may have outliers is final. Whether a column gets an origin then depends on
+/// the first rows and on the total, but not on where the splits start.
+const SETTLING_VALUES: u64 = 200;
 
 /// A narrow range that holds most values of a column, if there is one. It is found by a Boyer-Moore majority vote, so that
 /// outliers such as 0 for an unknown date do not hide it.
@@ -34,7 +37,7 @@ struct Band {
     /// The largest rounding error of a value in the range.
     max_error: f64,
     /// The number of values in the range, minus the outliers.
-    votes: u64,
+    votes: i64,
 }
 
 impl Band {
@@ -42,24 +45,21 @@ impl Band {
         Band { min: value, max: value, max_error: (value - f64::from(value as f32)).abs(), votes: 1 }
     }
 
+    /// Returns the band that holds both, unless it would be too wide.
     #[inline]
-    fn merge(self, other: Band) -> Band {
+    fn union(self, other: Band) -> Option<Band> {
         let (min, max) = (self.min.min(other.min), self.max.max(other.max));
-        if max - min < MAX_BAND_WIDTH * max.abs() {
-            return Band {
-                min,
-                max,
-                max_error: self.max_error.max(other.max_error),
-                votes: self.votes + other.votes,
-            };
-        }
-        let winner = if self.votes >= other.votes { self } else { other };
-        Band { votes: self.votes.abs_diff(other.votes), ..winner }
+        let (max_error, votes) = (self.max_error.max(other.max_error), self.votes + other.votes);
+        (max - min < MAX_BAND_WIDTH * max.abs()).then_some(Band { min, max, max_error, votes })
+    }
+
+    fn may_have_outliers(&self) -> bool {
+        self.max.abs() >= MIN_MAGNITUDE_WITH_OUTLIERS
     }
 
     /// Returns whether the band holds all of `count` values, or three quarters of them if it may have outliers.
     fn dominates(&self, count: u64) -> bool {
-        self.votes >= if self.max.abs() < MIN_MAGNITUDE_WITH_OUTLIERS { count } else { count.div_ceil(2) }
+        self.votes >= if self.may_have_outliers() { count.div_ceil(2) } else { count } as i64
     }
 
     fn relative_error(&self) -> f64 {
@@ -77,19 +77,34 @@ struct Column {
     count: u64,
     sum: f64,
     sum_of_squares: f64,
+    /// Whether the band is final, so that the column is never cleared.
+    is_settled: bool,
 }
 
 impl Column {
     #[inline]
     fn merge(&mut self, other: &Column) {
-        self.band = self.band.merge(other.band);
+        let (own, theirs) = (self.band, other.band);
+        self.band = own.union(theirs).unwrap_or_else(|| match self.is_settled {
+            true => Band { votes: own.votes - other.count as i64, ..own },
+            false if own.votes >= theirs.votes => Band { votes: own.votes - theirs.votes, ..own },
+            false => Band { votes: theirs.votes - own.votes, ..theirs },
+        });
         self.count += other.count;
         self.sum += other.sum;
         self.sum_of_squares += other.sum_of_squares;
     }
 
     fn has_outliers(&self) -> bool {
-        self.band.votes < self.count
+        self.band.votes < self.count as i64
+    }
+
+    /// Returns whether this column of the first split may need an origin, but the `later` summary cannot tell how many of
+    /// its values are in the band.
+    fn needs_recount(&self, later: Option<&Column>) -> bool {
+        let Band { min, max, .. } = self.band;
+        let is_counted = |later: &Column| self.band.union(later.band).is_some() || !later.has_outliers();
+        self.is_settled && max - min < MAX_BAND_WIDTH / 2.0 * max.abs() && !later.is_some_and(is_counted)
     }
 
     fn is_narrow(&self) -> bool {
@@ -117,6 +132,42 @@ impl PrecisionCheck {
         PrecisionCheck { columns, sparse_rows: 0 }
     }
 
+    /// Returns the bands of the first of the `checks` if the splits must be checked again, [starting](PrecisionCheck::with_bands)
+    /// from them. That is the case if a split has started with placeholders.
+    pub(crate) fn bands_to_recount(checks: &[PrecisionCheck]) -> Option<PrecisionCheck> {
+        let (first, later) = checks.split_first()?;
+        let needs_recount =
+            |column: &Column| later.iter().any(|check| column.needs_recount(check.find(column.index)));
+        let emptied = first.columns.iter().filter(|column| needs_recount(column)).map(|column| Column {
+            index: column.index,
+            band: Band { votes: 0, ..column.band },
+            is_settled: true,
+            ..Column::default()
+        });
+        Some(PrecisionCheck { columns: emptied.collect(), sparse_rows: 0 })
+            .filter(|bands| !bands.columns.is_empty())
+    }
+
+    /// Gives the columns of a new check the result of [`PrecisionCheck::bands_to_recount`].
+    pub(crate) fn with_bands(mut self, bands: Option<&PrecisionCheck>) -> PrecisionCheck {
+        self.columns.splice(..0, bands.into_iter().flat_map(|bands| bands.columns.clone()));
+        self.sort_columns();
+        self
+    }
+
+    /// Sorts the columns, and keeps the first of those with the same index.
+    fn sort_columns(&mut self) {
+        self.columns.sort_by_key(|column| column.index);
+        self.columns.dedup_by_key(|column| column.index);
+    }
+
+    fn find(&self, index: u32) -> Option<&Column> {
+        self.columns
+            .binary_search_by_key(&index, |column| column.index)
+            .ok()
+            .map(|position| &self.columns[position])
+    }
+
     /// Starts checking the `columns` of the next sparse row, as zeros in all earlier rows. After the first few rows, that
     /// many zeros would have cleared them.
     pub(crate) fn track_nonzeros(&mut self, columns: impl IntoIterator<Item = u32>) {
@@ -125,15 +176,14 @@ impl PrecisionCheck {
             return;
         }
         // Zeros form no band, so they cancel each other's votes.
-        let band = Band { votes: count % 2, ..Band::default() };
+        let band = Band { votes: count as i64 % 2, ..Band::default() };
         self.columns.extend(columns.into_iter().map(|index| Column {
             index,
             band,
             count,
             ..Column::default()
         }));
-        self.columns.sort_by_key(|column| column.index);
-        self.columns.dedup_by_key(|column| column.index);
+        self.sort_columns();
         self.sparse_rows += 1;
     }
 
@@ -152,7 +202,10 @@ impl PrecisionCheck {
                 sum_of_squares: value * value,
                 ..*column
             });
-            column.band.dominates(column.count.saturating_sub(GRACE_VALUES))
+            let is_kept =
+                column.is_settled || column.band.dominates(column.count.saturating_sub(GRACE_VALUES));
+            column.is_settled |= column.count == SETTLING_VALUES && column.band.may_have_outliers();
+            is_kept
         });
         self.columns.shrink_to_fit();
     }
@@ -168,13 +221,8 @@ impl PrecisionCheck {
     /// Combines the checks of several non-empty sets of rows. A column that any of them has cleared is cleared.
     pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
         let intersect = |mut all: PrecisionCheck, other: PrecisionCheck| {
-            all.columns.retain_mut(|column| {
-                let Ok(index) = other.columns.binary_search_by_key(&column.index, |other| other.index) else {
-                    return false;
-                };
-                column.merge(&other.columns[index]);
-                true
-            });
+            all.columns
+                .retain_mut(|column| other.find(column.index).map(|other| column.merge(other)).is_some());
             all
         };
         checks.into_iter().reduce(intersect).unwrap_or(PrecisionCheck::new([]))
@@ -270,15 +318,21 @@ mod tests {
     fn origin(value: impl Fn(u32) -> u32) -> Option<f64> {
         let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
         let [whole, split, sparse] =
-            [(values.len(), false), (100, false), (77, true)].map(|(split_rows, is_sparse)| {
-                let checks = values.chunks(split_rows).map(|values| {
-                    let mut check = PrecisionCheck::new((!is_sparse).then_some(0));
+            [(values.len(), false), (300, false), (200, true)].map(|(split_rows, is_sparse)| {
+                let check_split = |values: &[f64], bands: Option<&PrecisionCheck>| {
+                    let mut check = PrecisionCheck::new((!is_sparse).then_some(0)).with_bands(bands);
                     values.iter().for_each(|value| match is_sparse {
                         true => check.add_sparse((*value != 0.0).then_some((0, *value)).as_slice()),
                         false => check.add(|_| *value),
                     });
                     check
-                });
+                };
+                let mut checks: Vec<_> =
+                    values.chunks(split_rows).map(|values| check_split(values, None)).collect();
+                if let Some(bands) = PrecisionCheck::bands_to_recount(&checks) {
+                    checks =
+                        values.chunks(split_rows).map(|values| check_split(values, Some(&bands))).collect();
+                }
                 let (mut origins, options) =
                     (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
                 PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
@@ -301,6 +355,19 @@ mod tests {
         for placeholder in [0, 1, 99_991_231] {
             let date = |row| if row % 25 < 2 { placeholder } else { 20_240_101 + row % 12 };
             assert_eq!(origin(date), Some(20_240_101.0), "{placeholder}");
+        }
+    }
+
+    #[test]
+    fn a_split_may_start_with_placeholders() {
+        for placeholder in [0, 99_991_231] {
+            for (placeholders, expected) in [(12, Some(20_240_101.0)), (290, Some(20_240_101.0)), (320, None)]
+            {
+                let date = |row| {
+                    if (600..600 + placeholders).contains(&row) { placeholder } else { 20_240_101 + row % 12 }
+                };
+                assert_eq!(origin(date), expected, "{placeholders} times {placeholder}");
+            }
         }
     }
 

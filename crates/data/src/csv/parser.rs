@@ -126,8 +126,10 @@ impl<'a> RowParser<'a> {
             _ => FastColumn::Other,
         });
         let has_vectors = plan.roles.iter().any(|role| matches!(role, Role::Vector(_)));
-        let precision = (training_data.is_none() && !reader.legacy_rules)
-            .then(|| PrecisionCheck::new(0..if has_vectors { 0 } else { plan.numeric_count as u32 }));
+        let precision = (training_data.is_none() && !reader.legacy_rules).then(|| {
+            PrecisionCheck::new(0..if has_vectors { 0 } else { plan.numeric_count as u32 })
+                .with_bands(plan.bands.as_ref())
+        });
         let char_ngrams = match reader.text_schema() {
             Some(text) => text.char_ngrams,
             None => TextSchema::new(Vec::new(), options).char_ngrams,

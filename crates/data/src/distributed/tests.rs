@@ -292,6 +292,29 @@ fn svmlight_matches_the_serial_reader() {
     }
 }
 
+#[test]
+fn origins_match_the_serial_reader_if_files_start_with_placeholders() {
+    for (extension, header) in [("csv", "time,label\n"), ("svm", "")] {
+        let text = |placeholders: usize| -> String {
+            let line = |row: usize| {
+                let (time, label) =
+                    (if row < placeholders || row % 5 == 4 { 0 } else { 1_700_000_000 + row % 40 }, row % 2);
+                if header.is_empty() {
+                    format!("{label} 1:{time:010}\n")
+                } else {
+                    format!("{time:010},{label}\n")
+                }
+            };
+            std::iter::once(header.to_string()).chain((0..8000).map(line)).collect()
+        };
+        let files = [("train-0", 0), ("train-1", 12), ("train-2", 12), ("train-3", 12), ("test", 0)]
+            .map(|(name, placeholders)| (format!("{name}.{extension}"), text(placeholders)));
+        let case = Case::new(&files, ReadOptions { from_origins: true, ..ReadOptions::default() });
+        assert_eq!(case.serial().unwrap().0.names.origins[0], 1.7e9);
+        (0..6).for_each(|seed| case.assert_matches_serial(seed));
+    }
+}
+
 fn ratings(seed: u64) -> Case {
     let mut rng = stream(seed, "ratings", &[]);
     let text_id_period = [20_000, usize::MAX][rng.below(2)];
