@@ -11,6 +11,7 @@ mod file_set;
 
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{EncodingOverride, FileSegment, Input, Replay, fallback_encoding, needs_encoding};
+use crate::location::is_remote;
 use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
 use arrow_array::RecordBatch;
@@ -288,9 +289,15 @@ impl<'a> Splits<'a> {
                 self.head = replay.reopen()?;
             }
             let _pass = Pass::join(&|| storage::total_bytes(replay.files));
+            let local_files = || replay.files.iter().filter(|name| !is_remote(name));
+            let versions: Vec<_> = local_files().map(|name| storage::metadata(name).ok()).collect();
             let parsed = parse(0, true, &mut self.head)?;
+            // This is not an error, because earlier releases have read files that were still growing.
+            let changed =
+                local_files().zip(versions).find(|(name, version)| storage::metadata(name).ok() != *version);
             self.encoding = encoding_of(&self.head);
             self.encoding.remarks.extend(self.head.remark());
+            self.encoding.remarks.extend(changed.map(|(name, _)| format!("{name} changed while it was being read, so rows may be missing or come from different versions")));
             return Ok(parsed.map(|value| vec![value]));
         }
         loop {
@@ -478,5 +485,25 @@ impl Files<'_> {
             let bytes = start.saturating_sub(offset)..(end - offset).min(file.bytes);
             FileRange { name: &file.name, size: file.bytes, bytes, frame: None }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestDir;
+
+    #[test]
+    fn an_undivided_file_that_changes_while_it_is_parsed_is_reported() {
+        let directory = TestDir::with_files(&[("rows.csv", "1,2\n")]);
+        let files = [directory.path("rows.csv")];
+        for is_changed in [false, true] {
+            let mut replay = Replay::new(|_| Input::open(&files[0]));
+            replay.files = &files;
+            let mut splits = Splits::undivided(Input::open(&files[0]).unwrap(), replay);
+            let change = || std::fs::write(&files[0], "1,2\n3,4\n").unwrap();
+            splits.parse(|_, _, _| Ok(is_changed.then(change))).unwrap();
+            assert_eq!(splits.encoding.remarks.concat().contains("changed while"), is_changed);
+        }
     }
 }
