@@ -279,6 +279,9 @@ impl ReadState {
         }
         state.read_file(input, &file.header, file, group)?;
         while input.next_file()? {
+            if input.head(1)?.is_empty() {
+                continue;
+            }
             let next = read_header(input)?;
             let vocabulary = read_vocabulary(input.name(), options, next.words)?;
             if next.words != file.header.words || !vocabulary.is_empty() && vocabulary != file.vocabulary {

@@ -113,12 +113,19 @@ fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     regular_files(pattern, paths)
 }
 
-/// Lists the entries of a directory, except hidden files, documentation and marker files.
+/// Lists the entries of a directory, except hidden files, documentation, marker files and the vocabularies of `docword` files.
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let list =
         || std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
     let paths = list().map_err(Error::io(directory.display().to_string()))?;
-    Ok(paths.into_iter().filter(|path| !is_metadata(path)).collect())
+    let has_prefix = |path: &PathBuf, prefix: &str| {
+        path.file_name().unwrap_or_default().to_string_lossy().starts_with(prefix)
+    };
+    let has_documents = paths.iter().any(|path| has_prefix(path, "docword."));
+    Ok(paths
+        .into_iter()
+        .filter(|path| !(is_metadata(path) || has_documents && has_prefix(path, "vocab.")))
+        .collect())
 }
 
 /// Returns true for an entry that holds no data; see [`storage::is_metadata`].

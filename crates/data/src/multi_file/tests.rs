@@ -121,6 +121,30 @@ fn files_with_one_column_need_not_show_the_same_separator() {
 }
 
 #[test]
+fn skipped_lines_that_may_be_rows_are_reported_or_predicted() {
+    let directory =
+        TestDir::with_files(&[("0.csv", "user,item,rating\n1,2,1\n"), ("1.csv", "#a,3,1\n2,2,2\n")]);
+    let options = one_block();
+    let train = Reader::new(&options).read(&directory.path("")).unwrap();
+    assert!(train.notes.warnings().concat().contains("skipped 1 line at the start of"));
+    let reader = Reader::new(&options).for_prediction(&train.data, &train.schema);
+    assert_eq!(reader.read(&directory.path("")).unwrap().notes.unknown_rows, 1);
+}
+
+#[test]
+fn a_directory_of_docword_files_may_have_vocabularies_and_empty_parts() {
+    const PART: &str = "2\n3\n2\n1 1 2\n2 3 1\n";
+    let files = [
+        ("docword.a.txt", PART),
+        ("docword.b.txt", ""),
+        ("docword.c.txt", PART),
+        ("vocab.a.txt", "x\ny\nz\n"),
+    ];
+    let (data, _) = read(&TestDir::with_files(&files), "").unwrap();
+    assert_eq!((data.shape.rows, data.names.columns), (4, ["x", "y", "z"].map(String::from).into()));
+}
+
+#[test]
 fn a_file_that_may_have_another_decimal_mark_is_reported() {
     for (rows, is_reported) in [("1.125;0\n2.250;1\n", true), ("1.125;0\n2,5;1\n", false), ("3;0\n", false)] {
         let second = format!("x;label\n{rows}");
