@@ -316,9 +316,13 @@ mod tests {
 
     /// Returns the origin of a column of 1,201 rows, after checking that it depends on neither splits nor sparsity.
     fn origin(value: impl Fn(u32) -> u32) -> Option<f64> {
+        origin_in_splits([100, 77], value)
+    }
+
+    fn origin_in_splits([dense_rows, sparse_rows]: [usize; 2], value: impl Fn(u32) -> u32) -> Option<f64> {
         let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
-        let [whole, split, sparse] =
-            [(values.len(), false), (300, false), (200, true)].map(|(split_rows, is_sparse)| {
+        let [whole, split, sparse] = [(values.len(), false), (dense_rows, false), (sparse_rows, true)].map(
+            |(split_rows, is_sparse)| {
                 let check_split = |values: &[f64], bands: Option<&PrecisionCheck>| {
                     let mut check = PrecisionCheck::new((!is_sparse).then_some(0)).with_bands(bands);
                     values.iter().for_each(|value| match is_sparse {
@@ -337,7 +341,8 @@ mod tests {
                     (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
                 PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
                 origins.pop()
-            });
+            },
+        );
         assert_eq!([whole; 2], [split, sparse]);
         whole
     }
@@ -366,7 +371,11 @@ mod tests {
                 let date = |row| {
                     if (600..600 + placeholders).contains(&row) { placeholder } else { 20_240_101 + row % 12 }
                 };
-                assert_eq!(origin(date), expected, "{placeholders} times {placeholder}");
+                assert_eq!(
+                    origin_in_splits([300, 200], date),
+                    expected,
+                    "{placeholders} times {placeholder}"
+                );
             }
         }
     }

@@ -296,8 +296,10 @@ impl<'a> Splits<'a> {
             let changed =
                 local_files().zip(versions).find(|(name, version)| storage::metadata(name).ok() != *version);
             self.encoding = encoding_of(&self.head);
-            self.encoding.remarks.extend(self.head.remark());
-            self.encoding.remarks.extend(changed.map(|(name, _)| format!("{name} changed while it was being read, so rows may be missing or come from different versions")));
+            let change_warning = changed.map(|(name, _)| {
+                format!("{name} changed while it was being read, so its rows may be incomplete or mixed")
+            });
+            self.encoding.remarks.extend(self.head.remark().into_iter().chain(change_warning));
             return Ok(parsed.map(|value| vec![value]));
         }
         loop {

@@ -147,14 +147,10 @@ impl DecimalEvidence {
         other.ambiguous.iter().for_each(|field| self.add_ambiguous(field));
     }
 
-    /// Returns an ambiguous field such as `1.200`, if no other field shows whether its mark groups thousands.
-    pub(crate) fn unexplained(&self) -> Option<&str> {
-        self.ambiguous.as_deref().filter(|_| !self.point && !self.comma)
-    }
-
-    /// Returns a warning about the [unexplained](DecimalEvidence::unexplained) field.
+    /// Returns a warning if a field such as `1.200` is ambiguous and no other field shows whether its mark
+    /// groups thousands.
     pub(crate) fn thousands_warning(&self) -> Option<String> {
-        let field = self.unexplained()?;
+        let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
         let number = FormattedNumber::split(field)?;
         let (point, comma) = (number.value(Decimals::Point)?, number.value(Decimals::Comma)?);
         Some(format!("{field} is read as {point}; if it means {comma}, use --decimal comma"))

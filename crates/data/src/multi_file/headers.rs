@@ -1,7 +1,6 @@
 //! Finds the first row in each file of a table. A later file may or may not repeat the header.
 
 use crate::container::is_columnar;
-use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::messages::count_with_noun;
 use crate::reader::{Purpose, Reader};
@@ -145,9 +144,11 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Option
 
 /// Returns a number such as `1.250`, if no number in `head` shows whether its point groups thousands.
 fn unexplained_point(head: &str, dialect: &Dialect) -> Option<String> {
-    let mut evidence = DecimalEvidence::default();
-    rows(head, dialect).flatten().flat_map(|row| row.fields).for_each(|field| evidence.add(&field));
-    evidence.unexplained().filter(|field| !field.contains(',')).map(String::from)
+    let is_number = |field: &str, decimals| parse_number(field, decimals).is_some();
+    let fields = rows(head, dialect).flatten().flat_map(|row| row.fields);
+    let marked: Vec<String> =
+        fields.filter(|field| field.contains(['.', ',']) && is_number(field, Decimals::Comma)).collect();
+    marked.first().cloned().filter(|_| marked.iter().all(|field| is_number(field, Decimals::Plain)))
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.
