@@ -13,7 +13,7 @@ use crate::location::{is_remote, reject_unsupported_url};
 use crate::progress::CountingReader;
 use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
-use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Encoding, decompress};
+use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 pub(crate) use encodings::{EncodingOverride, fallback_encoding, needs_encoding};
 pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use replay::Replay;
@@ -34,6 +34,9 @@ const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
 /// separators.
 const SNIFF_BYTES_PER_FIELD: usize = 128;
 
+/// The maximum number of warnings about the single files of a dataset.
+pub(crate) const MAX_REMARKS: usize = 10;
+
 /// The name of the compression format for a workbook that was converted to CSV.
 const WORKBOOK: &str = "xlsx";
 
@@ -42,8 +45,8 @@ pub(crate) struct Input {
     name: String,
     reader: DecodingReader,
     compression: &'static str,
-    /// The first warning about a file, such as one about parts that are not read.
-    remark: Option<String>,
+    /// The first warnings about the files so far, such as one about parts that are not read.
+    remarks: Vec<String>,
     /// The encoding and line endings of the current file.
     detected: DetectedEncoding,
     /// The last encoding other than UTF-8 among the earlier files.
@@ -139,7 +142,7 @@ impl Input {
             segment: None,
             reader,
             compression,
-            remark,
+            remarks: remark.into_iter().collect(),
             buffer: Vec::new(),
             start: 0,
             end: 0,
@@ -162,9 +165,9 @@ impl Input {
         self.compression == WORKBOOK
     }
 
-    /// Returns the first warning about the files so far.
-    pub(crate) fn remark(&self) -> Option<String> {
-        self.remark.clone()
+    /// Returns up to [`MAX_REMARKS`] warnings about the files so far.
+    pub(crate) fn remarks(&self) -> Vec<String> {
+        self.remarks.clone()
     }
 
     /// Returns whether reading can start after any line feed in the file.
@@ -254,10 +257,18 @@ impl Input {
         Ok(Input { remaining: Some(Box::new(remaining)), ..input })
     }
 
-    /// Makes [`Input::next_line`] continue into the following files. Those of a table must match the `first`.
-    pub(crate) fn concatenate_files(&mut self, first: Option<FirstTable>) {
+    /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
+    /// the first file, which the others must match, and whether the [legacy rules](crate::Reader) apply.
+    pub(crate) fn concatenate_files(&mut self, table: Option<(&Dialect, Hints, bool)>) {
+        let name = self.name.clone();
         if let Some(remaining) = &mut self.remaining {
-            (remaining.is_concatenated, remaining.first) = (true, first);
+            remaining.is_concatenated = true;
+            remaining.first = table.map(|(dialect, hints, legacy_rules)| FirstTable {
+                name,
+                dialect: dialect.clone(),
+                hints,
+                legacy_rules,
+            });
         }
     }
 
@@ -273,13 +284,15 @@ impl Input {
             return Ok(false);
         };
         let mut next = file.open(&remaining.encoding)?;
-        let mut remark = self.remark.take().or(next.remark.take());
+        let mut remarks = std::mem::take(&mut self.remarks);
+        remarks.append(&mut next.remarks);
         if let Some(first) = remaining.first.as_ref().filter(|_| file.starts_file()) {
-            remark = remark.or(skip_header(&mut next, first)?);
+            remarks.extend(skip_header(&mut next, first)?);
         }
+        remarks.truncate(MAX_REMARKS);
         *self = Input {
             remaining: Some(remaining),
-            remark,
+            remarks,
             earlier_encoding: self.non_utf8_encoding(),
             memory: self.memory,
             unchecked_bytes: self.unchecked_bytes,

@@ -99,12 +99,15 @@ impl Column {
         self.band.votes < self.count as i64
     }
 
-    /// Returns whether this column of the first split may need an origin, but the `later` summary cannot tell how many of
+    /// Returns whether this summary of the first values may need an origin, but the `later` summary cannot tell how many of
     /// its values are in the band.
     fn needs_recount(&self, later: Option<&Column>) -> bool {
         let Band { min, max, .. } = self.band;
         let is_counted = |later: &Column| self.band.union(later.band).is_some() || !later.has_outliers();
-        self.is_settled && max - min < MAX_BAND_WIDTH / 2.0 * max.abs() && !later.is_some_and(is_counted)
+        // In grouped data, a column starts with a constant that soon gives way to others.
+        let is_candidate =
+            max - min < MAX_BAND_WIDTH / 2.0 * max.abs() && (min < max || self.band.dominates(self.count));
+        self.is_settled && is_candidate && !later.is_some_and(is_counted)
     }
 
     fn is_narrow(&self) -> bool {
@@ -132,18 +135,21 @@ impl PrecisionCheck {
         PrecisionCheck { columns, sparse_rows: 0 }
     }
 
-    /// Returns the bands of the first of the `checks` if the splits must be checked again, [starting](PrecisionCheck::with_bands)
+    /// Returns the bands of the first `checks` with values if the splits must be checked again, [starting](PrecisionCheck::with_bands)
     /// from them. That is the case if a split has started with placeholders.
     pub(crate) fn bands_to_recount(checks: &[PrecisionCheck]) -> Option<PrecisionCheck> {
-        let (first, later) = checks.split_first()?;
-        let needs_recount =
-            |column: &Column| later.iter().any(|check| column.needs_recount(check.find(column.index)));
-        let emptied = first.columns.iter().filter(|column| needs_recount(column)).map(|column| Column {
-            index: column.index,
-            band: Band { votes: 0, ..column.band },
-            is_settled: true,
-            ..Column::default()
-        });
+        let to_recount = |index: u32| {
+            let mut summaries = checks.iter().map(|check| check.find(index));
+            let first = summaries.find(|column| column.is_none_or(|column| column.count > 0))??;
+            let band = Band { votes: 0, ..first.band };
+            summaries.any(|later| first.needs_recount(later)).then(|| Column {
+                index,
+                band,
+                is_settled: true,
+                ..Column::default()
+            })
+        };
+        let emptied = checks.first()?.columns.iter().filter_map(|column| to_recount(column.index));
         Some(PrecisionCheck { columns: emptied.collect(), sparse_rows: 0 })
             .filter(|bands| !bands.columns.is_empty())
     }
@@ -378,6 +384,24 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn splits_are_counted_again_only_for_a_column_that_may_need_an_origin() {
+        let needs_recount = |value: fn(u32) -> f64| {
+            let checks = [0, 1000, 2000].map(|start| {
+                let mut check = PrecisionCheck::new([0]);
+                (start..start + 1000).for_each(|row| check.add(|_| value(row)));
+                check
+            });
+            PrecisionCheck::bands_to_recount(&checks).is_some()
+        };
+        assert!(!needs_recount(|row| f64::from(10_000 * (1 + row / 300))));
+        assert!(needs_recount(|row| match row {
+            ..1000 => f64::NAN,
+            2000..2040 => 0.0,
+            _ => f64::from(20_240_101 + row % 12),
+        }));
     }
 
     #[test]

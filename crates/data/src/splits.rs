@@ -10,7 +10,9 @@ mod boundary;
 mod file_set;
 
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
-use crate::input::{EncodingOverride, FileSegment, Input, Replay, fallback_encoding, needs_encoding};
+use crate::input::{
+    EncodingOverride, FileSegment, Input, MAX_REMARKS, Replay, fallback_encoding, needs_encoding,
+};
 use crate::location::is_remote;
 use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
@@ -81,8 +83,8 @@ pub(crate) struct FileRange<'a> {
 /// The result of parsing a split, in the form in which it is sent to the other ranks.
 #[derive(Serialize, Deserialize)]
 enum SplitOutcome {
-    /// The encoding of the split, and its [remark](Input::remark).
-    Parsed(DetectedFormat, Option<String>),
+    /// The encoding of the split, and its [remarks](Input::remarks).
+    Parsed(DetectedFormat, Vec<String>),
     /// The split ended inside a row.
     Misaligned,
     Failed(SharedError),
@@ -299,7 +301,7 @@ impl<'a> Splits<'a> {
             let change_warning = changed.map(|(name, _)| {
                 format!("{name} changed while it was being read, so its rows may be incomplete or mixed")
             });
-            self.encoding.remarks.extend(self.head.remark().into_iter().chain(change_warning));
+            self.encoding.remarks.extend(self.head.remarks().into_iter().chain(change_warning));
             return Ok(parsed.map(|value| vec![value]));
         }
         loop {
@@ -331,7 +333,7 @@ impl<'a> Splits<'a> {
             let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
             files.check_unchanged(split)?;
             Ok(parsed?.map(|value| values.push(value)).map_or_else(SplitOutcome::Retryable, |()| {
-                SplitOutcome::Parsed(DetectedFormat::default(), None)
+                SplitOutcome::Parsed(DetectedFormat::default(), Vec::new())
             }))
         })?;
         match combined {
@@ -391,11 +393,11 @@ impl<'a> Splits<'a> {
             outcomes.push(outcome);
         }
         drop(pass); // Otherwise, a faster thread could add the next pass to this one.
-        let (mut encoding, mut first_remark) = (DetectedFormat::default(), None);
+        let (mut encoding, mut remarks) = (DetectedFormat::default(), Vec::new());
         for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
             match outcome.ok_or_else(malformed_message)? {
-                SplitOutcome::Parsed(detected, remark) => {
-                    first_remark = first_remark.or(remark);
+                SplitOutcome::Parsed(detected, split_remarks) => {
+                    remarks.extend(split_remarks);
                     if detected.encoding.is_some() || encoding.encoding.is_none() {
                         encoding = detected;
                     }
@@ -405,7 +407,7 @@ impl<'a> Splits<'a> {
                 SplitOutcome::Failed(error) => return Err(error.into()),
             }
         }
-        encoding.remarks.extend(first_remark);
+        encoding.remarks.extend(remarks.into_iter().take(MAX_REMARKS));
         Ok(CombinedOutcome::Parsed(encoding))
     }
 
@@ -420,7 +422,7 @@ impl<'a> Splits<'a> {
             let parsed = parse(split, &mut input);
             files.check_unchanged(split)?;
             Ok(match parsed {
-                Ok(Ok(())) => SplitOutcome::Parsed(encoding_of(&input), input.remark()),
+                Ok(Ok(())) => SplitOutcome::Parsed(encoding_of(&input), input.remarks()),
                 _ if input.has_ended_within_file() => SplitOutcome::Misaligned,
                 Ok(Err(problem)) => SplitOutcome::Retryable(problem),
                 Err(error) => return Err(error),

@@ -4,8 +4,8 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
-use crate::multi_file::{FirstTable, include_leading_rows};
-use crate::reader::{Purpose, Reader};
+use crate::multi_file::include_leading_rows;
+use crate::reader::Reader;
 use dunlin_error::Result;
 use dunlin_text::{
     AmbiguousDialect, Decimals, Dialect, Hints, LABEL_NAMES, Row, Separator, is_missing, parse_number, rows,
@@ -19,8 +19,6 @@ pub(super) struct Layout {
     pub(super) has_subheader: bool,
     /// The hints for detecting the dialect of the remaining files of a dataset.
     hints: Hints,
-    /// Whether the rows are read for predictions.
-    needs_all_rows: bool,
     rules: Rules,
 }
 
@@ -68,24 +66,12 @@ impl Layout {
         let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
         let rules = if reader.legacy_rules { Rules::LegacyText } else { Rules::Text };
-        Ok(Layout {
-            dialect,
-            has_subheader,
-            hints,
-            needs_all_rows: reader.purpose == Purpose::Prediction,
-            rules,
-        })
+        Ok(Layout { dialect, has_subheader, hints, rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
     pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
-        Layout {
-            dialect,
-            has_subheader: false,
-            hints: Hints::default(),
-            needs_all_rows: false,
-            rules: Rules::Typed,
-        }
+        Layout { dialect, has_subheader: false, hints: Hints::default(), rules: Rules::Typed }
     }
 
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
@@ -138,14 +124,7 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        let name = input.name().into();
-        input.concatenate_files(Some(FirstTable {
-            name,
-            dialect: self.dialect.clone(),
-            hints: self.hints,
-            legacy_rules: self.rules == Rules::LegacyText,
-            needs_all_rows: self.needs_all_rows,
-        }));
+        input.concatenate_files(Some((&self.dialect, self.hints, self.rules == Rules::LegacyText)));
         Ok(())
     }
 }

@@ -16,8 +16,6 @@ pub(crate) struct FirstTable {
     pub(crate) hints: Hints,
     /// Whether later files are read as older releases did, which stored runs rely on.
     pub(crate) legacy_rules: bool,
-    /// Whether every row needs a prediction, so that none may be taken for a title or a comment.
-    pub(crate) needs_all_rows: bool,
 }
 
 impl FirstTable {
@@ -44,39 +42,22 @@ impl FirstTable {
         let mut dialect =
             detected.filter(|dialect| dialect.names.is_empty()).map_or_else(|| sniff(head, &hints), Ok)?;
         // Unless the first file starts with titles or comments, a line that resembles the rows is one of them.
-        match (self.has_preamble(), self.needs_all_rows) {
-            (true, _) => {}
-            (false, true) => include_rows(head, &mut dialect, |_| true),
-            (false, false) => include_similar_rows(head, &mut dialect, |_| true),
+        if self.dialect.first_line <= 1 + usize::from(!names.is_empty()) {
+            include_similar_rows(head, &mut dialect, |_| true);
         }
         Ok(dialect)
     }
-
-    fn has_preamble(&self) -> bool {
-        self.dialect.first_line > 1 + usize::from(!self.dialect.names.is_empty())
-    }
-
-    /// Returns a warning if a later `file` without a header starts with skipped lines that may be rows.
-    fn skipped_rows_warning(&self, file: &str, head: &str, dialect: &Dialect) -> Option<String> {
-        let from_start = Dialect { first_line: 1, ..dialect.clone() };
-        let skipped = rows(head, &from_start).flatten().take_while(|row| row.line < dialect.first_line);
-        let count = skipped.filter(|row| row.fields.len() == dialect.width).count() as u64;
-        (count > 0 && dialect.names.is_empty() && !self.has_preamble()).then(|| {
-            let lines = count_with_noun(count, "line");
-            format!("skipped {lines} at the start of {file} as a title or comment; to read them, add the header to that file")
-        })
-    }
 }
 
-/// Skips the title lines and header of `next`, if it has any. Returns a warning if it may be misread.
+/// Skips the title lines and header of `next`, if it has any. Returns warnings if it may be misread.
 ///
 /// # Errors
 /// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
-pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Option<String>> {
+pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<String>> {
     let FirstTable { name: file, dialect: first, .. } = table;
     let head = next.first_lines()?;
     if head.trim().is_empty() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let dialect = table.sniff_later(&head).map_err(|error| next.file_error(error))?;
     let mismatch = |problem: String| {
@@ -139,7 +120,18 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Option
             field.replace('.', "")
         )
     });
-    Ok(table.skipped_rows_warning(next.name(), &head, &dialect).or(decimal_warning))
+    Ok(skipped_rows_warning(next.name(), &head, &dialect).into_iter().chain(decimal_warning).collect())
+}
+
+/// Returns a warning if a later `file` without a header starts with skipped lines that may be rows.
+fn skipped_rows_warning(file: &str, head: &str, dialect: &Dialect) -> Option<String> {
+    let from_start = Dialect { first_line: 1, ..dialect.clone() };
+    let skipped = rows(head, &from_start).flatten().take_while(|row| row.line < dialect.first_line);
+    let count = skipped.filter(|row| row.fields.len() == dialect.width).count() as u64;
+    (count > 0 && dialect.names.is_empty()).then(|| {
+        let lines = count_with_noun(count, "line");
+        format!("skipped {lines} at the start of {file} as a title or comment; if they are rows, add the header to that file")
+    })
 }
 
 /// Returns a number such as `1.250`, if no number in `head` shows whether its point groups thousands.

@@ -121,14 +121,13 @@ fn files_with_one_column_need_not_show_the_same_separator() {
 }
 
 #[test]
-fn skipped_lines_that_may_be_rows_are_reported_or_predicted() {
-    let directory =
-        TestDir::with_files(&[("0.csv", "user,item,rating\n1,2,1\n"), ("1.csv", "#a,3,1\n2,2,2\n")]);
-    let options = one_block();
-    let train = Reader::new(&options).read(&directory.path("")).unwrap();
-    assert!(train.notes.warnings().concat().contains("skipped 1 line at the start of"));
-    let reader = Reader::new(&options).for_prediction(&train.data, &train.schema);
-    assert_eq!(reader.read(&directory.path("")).unwrap().notes.unknown_rows, 1);
+fn skipped_lines_that_may_be_rows_are_reported_for_each_file() {
+    const LATER: &str = "#a,3,1\n2,2,2\n";
+    for first in ["user,item,rating\n1,2,1\n", "Report\nuser,item,rating\n1,2,1\n"] {
+        let directory = TestDir::with_files(&[("0.csv", first), ("1.csv", LATER), ("2.csv", LATER)]);
+        let warnings = read(&directory, "").unwrap().1.warnings().concat();
+        assert_eq!(warnings.matches("skipped 1 line at the start of").count(), 2, "{warnings}");
+    }
 }
 
 #[test]
