@@ -125,10 +125,6 @@ fn read_by_plan(
                 let checks = splits
                     .assignment
                     .all_gather(parsed.iter().map(|split| split.precision.clone()).collect())?;
-                if let (None, Some(bands)) = (&plan.bands, PrecisionCheck::bands_to_recount(&checks)) {
-                    plan.bands = Some(bands);
-                    continue;
-                }
                 let precision = PrecisionCheck::merge(checks);
                 if !can_retry
                     || moved_origins
@@ -140,7 +136,7 @@ fn read_by_plan(
                     return Ok(loaded);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);
-                (moved_origins, plan.bands) = (true, None);
+                moved_origins = true;
             }
             Err(problem) => {
                 let profile = match &full_profile {

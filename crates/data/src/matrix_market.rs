@@ -403,7 +403,7 @@ impl Matrix<'_> {
 
     fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
         let Reader { options, training_data, .. } = reader;
-        let mut precision = PrecisionCheck::new([]);
+        let mut precision = PrecisionCheck::default();
         let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
         let placeholder_label = labels.position(0);
         rows.ensure_columns(self.sizes.columns as usize);

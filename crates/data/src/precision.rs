@@ -3,6 +3,8 @@
 //!
 //! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
 //! before they are rounded.
+//!
+//! The check depends only on the set of values in a column, so it has the same result however the rows are ordered or split.
 
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
@@ -22,44 +24,60 @@ const MAX_BAND_WIDTH: f64 = 1e-3;
 /// The magnitude from which a band may have outliers. Mostly constant columns of small values, such as indicators, are
 /// too common to be tracked.
 const MIN_MAGNITUDE_WITH_OUTLIERS: f64 = 1e4;
-/// The number of values that are not held against a band while rows are added, because the first may be outliers.
-const GRACE_VALUES: u64 = 8;
-/// The number of values after which a band that may have outliers is final. Whether a column gets an origin then depends on
-/// the first rows and on the total, but not on where the splits start.
-const SETTLING_VALUES: u64 = 200;
+/// The number of leading columns whose bands may have outliers. It bounds the memory for wide data.
+const MAX_HISTOGRAMS: u32 = 1 << 14;
+/// The number of bins beyond which a column is too varied to be tracked.
+const MAX_BINS: usize = 64;
 
-/// A narrow range that holds most values of a column, if there is one. It is found by a Boyer-Moore majority vote, so that
-/// outliers such as 0 for an unknown date do not hide it.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct Band {
+/// A summary of some values of a column.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Summary {
+    count: u64,
     min: f64,
     max: f64,
-    /// The largest rounding error of a value in the range.
+    /// The largest rounding error of a value.
     max_error: f64,
-    /// The number of values in the range, minus the outliers.
-    votes: i64,
+    mean: f64,
+    squared_deviations: f64,
 }
 
-impl Band {
-    fn of(value: f64) -> Band {
-        Band { min: value, max: value, max_error: (value - f64::from(value as f32)).abs(), votes: 1 }
+impl Summary {
+    const EMPTY: Summary = Summary { min: f64::INFINITY, max: f64::NEG_INFINITY, ..Summary::zeros(0) };
+
+    const fn zeros(count: u64) -> Summary {
+        Summary { count, min: 0.0, max: 0.0, max_error: 0.0, mean: 0.0, squared_deviations: 0.0 }
     }
 
-    /// Returns the band that holds both, unless it would be too wide.
+    fn of(value: f64) -> Summary {
+        let max_error = (value - f64::from(value as f32)).abs();
+        Summary { count: 1, min: value, max: value, max_error, mean: value, squared_deviations: 0.0 }
+    }
+
+    /// Summarizes the values of both, with Chan's formula for the variance.
     #[inline]
-    fn union(self, other: Band) -> Option<Band> {
-        let (min, max) = (self.min.min(other.min), self.max.max(other.max));
-        let (max_error, votes) = (self.max_error.max(other.max_error), self.votes + other.votes);
-        (max - min < MAX_BAND_WIDTH * max.abs()).then_some(Band { min, max, max_error, votes })
+    fn union(self, other: Summary) -> Summary {
+        let (count, gap) = (self.count + other.count, other.mean - self.mean);
+        let shift = gap * (other.count as f64 / count.max(1) as f64);
+        Summary {
+            count,
+            min: self.min.min(other.min),
+            max: self.max.max(other.max),
+            max_error: self.max_error.max(other.max_error),
+            mean: self.mean + shift,
+            squared_deviations: self.squared_deviations
+                + other.squared_deviations
+                + gap * shift * self.count as f64,
+        }
     }
 
-    fn may_have_outliers(&self) -> bool {
-        self.max.abs() >= MIN_MAGNITUDE_WITH_OUTLIERS
+    /// Returns whether the values form a *band*: a range so narrow that rounding may matter.
+    fn is_band(&self) -> bool {
+        self.max - self.min < MAX_BAND_WIDTH * self.max.abs()
     }
 
-    /// Returns whether the band holds all of `count` values, or three quarters of them if it may have outliers.
-    fn dominates(&self, count: u64) -> bool {
-        self.votes >= if self.may_have_outliers() { count.div_ceil(2) } else { count } as i64
+    /// Returns the [`Histogram`] bin of the minimum. Ten bits of the mantissa make a bin slightly narrower than a band.
+    fn bin(&self) -> u64 {
+        self.min.to_bits() >> (f64::MANTISSA_DIGITS - 11)
     }
 
     fn relative_error(&self) -> f64 {
@@ -69,176 +87,173 @@ impl Band {
     }
 }
 
-/// A summary of some values of a column.
+/// A histogram of the large values of a column. It finds a band despite outliers, such as 0 for an unknown date.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Histogram {
+    /// The non-empty bins in order, or none after an overflow.
+    bins: Vec<Summary>,
+    has_overflowed: bool,
+    missing_count: u64,
+}
+
+impl Histogram {
+    fn add(&mut self, values: Summary) {
+        if self.has_overflowed {
+            return;
+        }
+        match self.bins.binary_search_by_key(&values.bin(), Summary::bin) {
+            Ok(position) => self.bins[position] = self.bins[position].union(values),
+            Err(position) if self.bins.len() < MAX_BINS => self.bins.insert(position, values),
+            Err(_) => self.overflow(),
+        }
+    }
+
+    fn overflow(&mut self) {
+        (self.bins, self.has_overflowed) = (Vec::new(), true);
+    }
+
+    fn merge(&mut self, other: Histogram) {
+        if other.has_overflowed {
+            self.overflow();
+        }
+        other.bins.into_iter().for_each(|bin| self.add(bin));
+        self.missing_count += other.missing_count;
+    }
+
+    /// Returns the column if adjacent bins form a band with three quarters of its values.
+    fn column(&self, index: u32, rows: u64) -> Option<Column> {
+        let bands = (0..self.bins.len()).flat_map(|first| {
+            self.bins[first..].iter().scan(Summary::EMPTY, |band, bin| {
+                *band = band.union(*bin);
+                band.is_band().then_some(*band)
+            })
+        });
+        let band = bands.max_by_key(|band| band.count)?;
+        let large = self.bins.iter().copied().reduce(Summary::union)?;
+        // Small values were not recorded, and zeros stand in for them.
+        let all = large.union(Summary::zeros(rows.saturating_sub(self.missing_count + large.count)));
+        (4 * band.count >= 3 * all.count).then_some(Column { index, band, all })
+    }
+}
+
+/// A column that has all or most of its values in a band.
 struct Column {
     index: u32,
-    band: Band,
-    count: u64,
-    sum: f64,
-    sum_of_squares: f64,
-    /// Whether the band is final, so that the column is never cleared.
-    is_settled: bool,
+    band: Summary,
+    all: Summary,
 }
 
 impl Column {
-    #[inline]
-    fn merge(&mut self, other: &Column) {
-        let (own, theirs) = (self.band, other.band);
-        self.band = own.union(theirs).unwrap_or_else(|| match self.is_settled {
-            true => Band { votes: own.votes - other.count as i64, ..own },
-            false if own.votes >= theirs.votes => Band { votes: own.votes - theirs.votes, ..own },
-            false => Band { votes: theirs.votes - own.votes, ..theirs },
-        });
-        self.count += other.count;
-        self.sum += other.sum;
-        self.sum_of_squares += other.sum_of_squares;
-    }
-
     fn has_outliers(&self) -> bool {
-        self.band.votes < self.count as i64
+        self.band.count < self.all.count
     }
 
-    /// Returns whether this summary of the first values may need an origin, but the `later` summary cannot tell how many of
-    /// its values are in the band.
-    fn needs_recount(&self, later: Option<&Column>) -> bool {
-        let Band { min, max, .. } = self.band;
-        let is_counted = |later: &Column| self.band.union(later.band).is_some() || !later.has_outliers();
-        // In grouped data, a column starts with a constant that soon gives way to others.
-        let is_candidate =
-            max - min < MAX_BAND_WIDTH / 2.0 * max.abs() && (min < max || self.band.dominates(self.count));
-        self.is_settled && is_candidate && !later.is_some_and(is_counted)
-    }
-
-    fn is_narrow(&self) -> bool {
-        let relative_variance = self.count as f64 * self.sum_of_squares / self.sum.powi(2) - 1.0;
-        let varies = self.has_outliers() || self.band.max - self.band.min >= MAX_NOISE * self.band.max.abs();
-        varies && relative_variance < MIN_RELATIVE_DEVIATION.powi(2)
+    fn has_tiny_deviation(&self) -> bool {
+        let Summary { count, min, max, mean, squared_deviations, .. } = self.all;
+        max - min >= MAX_NOISE * max.abs()
+            && squared_deviations / (count as f64) < (MIN_RELATIVE_DEVIATION * mean).powi(2)
     }
 }
 
-/// A streaming check that tracks the columns whose values have so far been mostly in a [`Band`]. Any other column is
-/// *cleared*, and no longer tracked. Most columns are cleared within ten rows.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// A streaming check for columns that have all or most of their values in a band.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
-    /// The tracked columns, in ascending order.
-    columns: Vec<Column>,
-    /// The number of rows that [`PrecisionCheck::track_nonzeros`] has seen.
-    #[serde(skip)]
-    sparse_rows: u64,
+    rows: u64,
+    /// The columns whose values are all in a band, in ascending order. Most columns leave this list in the first two rows.
+    bands: Vec<(u32, Summary)>,
+    /// The histogram of each column, up to the last one with a large or missing value.
+    histograms: Vec<Histogram>,
 }
 
 impl PrecisionCheck {
-    /// Starts checking the given columns. For sparse data, there are none until rows use them.
-    pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> PrecisionCheck {
-        let columns = columns.into_iter().map(|index| Column { index, ..Column::default() }).collect();
-        PrecisionCheck { columns, sparse_rows: 0 }
-    }
-
-    /// Returns the bands of the first `checks` with values if the splits must be checked again, [starting](PrecisionCheck::with_bands)
-    /// from them. That is the case if a split has started with placeholders.
-    pub(crate) fn bands_to_recount(checks: &[PrecisionCheck]) -> Option<PrecisionCheck> {
-        let to_recount = |index: u32| {
-            let mut summaries = checks.iter().map(|check| check.find(index));
-            let first = summaries.find(|column| column.is_none_or(|column| column.count > 0))??;
-            let band = Band { votes: 0, ..first.band };
-            summaries.any(|later| first.needs_recount(later)).then(|| Column {
-                index,
-                band,
-                is_settled: true,
-                ..Column::default()
-            })
-        };
-        let emptied = checks.first()?.columns.iter().filter_map(|column| to_recount(column.index));
-        Some(PrecisionCheck { columns: emptied.collect(), sparse_rows: 0 })
-            .filter(|bands| !bands.columns.is_empty())
-    }
-
-    /// Gives the columns of a new check the result of [`PrecisionCheck::bands_to_recount`].
-    pub(crate) fn with_bands(mut self, bands: Option<&PrecisionCheck>) -> PrecisionCheck {
-        self.columns.splice(..0, bands.into_iter().flat_map(|bands| bands.columns.clone()));
-        self.sort_columns();
-        self
-    }
-
-    /// Sorts the columns, and keeps the first of those with the same index.
-    fn sort_columns(&mut self) {
-        self.columns.sort_by_key(|column| column.index);
-        self.columns.dedup_by_key(|column| column.index);
-    }
-
-    fn find(&self, index: u32) -> Option<&Column> {
-        self.columns
-            .binary_search_by_key(&index, |column| column.index)
-            .ok()
-            .map(|position| &self.columns[position])
-    }
-
-    /// Starts checking the `columns` of the next sparse row, as zeros in all earlier rows. After the first few rows, that
-    /// many zeros would have cleared them.
-    pub(crate) fn track_nonzeros(&mut self, columns: impl IntoIterator<Item = u32>) {
-        let count = self.sparse_rows;
-        if count > GRACE_VALUES {
-            return;
-        }
-        // Zeros form no band, so they cancel each other's votes.
-        let band = Band { votes: count as i64 % 2, ..Band::default() };
-        self.columns.extend(columns.into_iter().map(|index| Column {
-            index,
-            band,
-            count,
-            ..Column::default()
-        }));
-        self.sort_columns();
-        self.sparse_rows += 1;
-    }
-
-    /// Adds a row, given as a function from column to value. NaN stands for a missing value.
+    /// Adds a row. NaN stands for a missing value.
     #[inline]
-    pub(crate) fn add(&mut self, row: impl Fn(u32) -> f64) {
-        self.columns.retain_mut(|column| {
-            let value = row(column.index);
-            if !(value as f32).is_finite() {
-                return true;
-            }
-            column.merge(&Column {
-                band: Band::of(value),
-                count: 1,
-                sum: value,
-                sum_of_squares: value * value,
-                ..*column
-            });
-            let is_kept =
-                column.is_settled || column.band.dominates(column.count.saturating_sub(GRACE_VALUES));
-            column.is_settled |= column.count == SETTLING_VALUES && column.band.may_have_outliers();
-            is_kept
-        });
-        self.columns.shrink_to_fit();
+    pub(crate) fn add_dense<T: Copy + Into<f64>>(&mut self, row: &[T]) {
+        let entries = row.iter().enumerate().map(|(column, value)| (column as u32, (*value).into()));
+        self.add(entries, |column| row[column as usize].into());
     }
 
-    /// Adds a row, given as (column, value) entries.
+    /// Adds a row, given as (column, value) entries in ascending order.
     pub(crate) fn add_sparse(&mut self, entries: &[(u32, f64)]) {
-        self.track_nonzeros(entries.iter().map(|entry| entry.0));
-        self.add(|column| {
+        self.add(entries.iter().copied(), |column| {
             entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |index| entries[index].1)
         });
     }
 
-    /// Combines the checks of several non-empty sets of rows. A column that any of them has cleared is cleared.
-    pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
-        let intersect = |mut all: PrecisionCheck, other: PrecisionCheck| {
-            all.columns
-                .retain_mut(|column| other.find(column.index).map(|other| column.merge(other)).is_some());
-            all
-        };
-        checks.into_iter().reduce(intersect).unwrap_or(PrecisionCheck::new([]))
+    /// Adds a row, given both as ascending `entries`, which may omit zeros, and as a function from column to value.
+    #[inline]
+    pub(crate) fn add(
+        &mut self,
+        entries: impl Iterator<Item = (u32, f64)> + Clone,
+        value_of: impl Fn(u32) -> f64,
+    ) {
+        if self.rows == 0 {
+            self.bands = entries.clone().map(|(column, _)| (column, Summary::EMPTY)).collect();
+        }
+        self.rows += 1;
+        self.bands.retain_mut(|(column, band)| {
+            let value = value_of(*column);
+            if (value as f32).is_finite() {
+                *band = band.union(Summary::of(value));
+            }
+            band.is_band()
+        });
+        self.bands.shrink_to_fit();
+        let is_small = |value: f64| value.abs() < MIN_MAGNITUDE_WITH_OUTLIERS;
+        // Unlike `all`, this is vectorized.
+        if entries.clone().fold(true, |are_small, (_, value)| are_small & is_small(value)) {
+            return;
+        }
+        for (column, value) in entries.filter(|(column, value)| !is_small(*value) && *column < MAX_HISTOGRAMS)
+        {
+            let histogram = self.histogram(column as usize);
+            match (value as f32).is_finite() {
+                true => histogram.add(Summary::of(value)),
+                false => histogram.missing_count += 1,
+            }
+        }
     }
 
-    fn affected(&self, options: &ReadOptions) -> impl Iterator<Item = &Column> {
-        self.columns.iter().filter(|column| column.band.dominates(column.count)).filter(|column| {
-            column.band.relative_error() > WARNING_THRESHOLD
-                || options.is_shift_invariant() && column.is_narrow()
-        })
+    #[inline]
+    fn histogram(&mut self, column: usize) -> &mut Histogram {
+        if column >= self.histograms.len() {
+            self.histograms.resize_with(column + 1, Histogram::default);
+        }
+        &mut self.histograms[column]
+    }
+
+    fn band(&self, column: u32) -> Option<Summary> {
+        self.bands.binary_search_by_key(&column, |band| band.0).ok().map(|position| self.bands[position].1)
+    }
+
+    /// Combines the checks of several sets of rows.
+    pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
+        let merge = |mut all: PrecisionCheck, other: PrecisionCheck| {
+            all.rows += other.rows;
+            all.bands.retain_mut(|(column, band)| {
+                other.band(*column).inspect(|theirs| *band = band.union(*theirs)).is_some() && band.is_band()
+            });
+            for (column, histogram) in other.histograms.into_iter().enumerate() {
+                all.histogram(column).merge(histogram);
+            }
+            all
+        };
+        checks.into_iter().filter(|check| check.rows > 0).reduce(merge).unwrap_or_default()
+    }
+
+    /// Returns the columns that need an origin, in ascending order.
+    fn affected(&self, options: &ReadOptions) -> Vec<Column> {
+        let without_outliers = self.bands.iter().map(|&(index, band)| Column { index, band, all: band });
+        let others = (0..).zip(&self.histograms).filter(|(index, _)| self.band(*index).is_none());
+        let mut columns: Vec<Column> = without_outliers
+            .chain(others.filter_map(|(index, histogram)| histogram.column(index, self.rows)))
+            .filter(|column| {
+                column.band.relative_error() > WARNING_THRESHOLD
+                    || options.is_shift_invariant() && column.has_tiny_deviation()
+            })
+            .collect();
+        columns.sort_by_key(|column| column.index);
+        columns
     }
 
     /// Moves the origin of each affected column to the minimum of its band, if the model allows it. Returns whether any
@@ -247,6 +262,7 @@ impl PrecisionCheck {
         let mut moved = false;
         for column in self
             .affected(options)
+            .into_iter()
             .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID)
         {
             let index = column.index as usize;
@@ -268,7 +284,7 @@ impl PrecisionCheck {
         name: impl Fn(usize) -> String,
     ) -> Result<Option<String>> {
         let describe = |column: &Column| {
-            let Band { min, max, max_error, .. } = column.band;
+            let Summary { min, max, max_error, .. } = column.band;
             let mostly = if column.has_outliers() { " mostly" } else { "" };
             let problem = match max_error as f32 {
                 0.0 => "computing in single precision loses these differences".into(),
@@ -279,10 +295,11 @@ impl PrecisionCheck {
                 name(column.index as usize)
             )
         };
-        let message = self.affected(options).take(5).map(describe).collect::<Vec<_>>().join("; ");
+        let affected = self.affected(options);
+        let message = affected.iter().take(5).map(describe).collect::<Vec<_>>().join("; ");
         if options.kind.is_some()
-            && self
-                .affected(options)
+            && affected
+                .iter()
                 .any(|column| !column.has_outliers() && column.band.relative_error() > ERROR_THRESHOLD)
         {
             return Err(Error::Data(format!("{source}: {message}")));
@@ -320,37 +337,37 @@ impl SparseOrigins {
 mod tests {
     use super::*;
 
-    /// Returns the origin of a column of 1,201 rows, after checking that it depends on neither splits nor sparsity.
-    fn origin(value: impl Fn(u32) -> u32) -> Option<f64> {
-        origin_in_splits([100, 77], value)
+    /// Returns the origin of a column of 1,201 rows, after checking that it depends on neither order, splits nor sparsity.
+    fn origin<T: Into<f64>>(value: impl Fn(u32) -> T) -> Option<f64> {
+        let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
+        let (reversed, mut sorted): (Vec<f64>, _) = (values.iter().copied().rev().collect(), values.clone());
+        sorted.sort_by(f64::total_cmp);
+        let expected = origin_in_splits(&values, values.len(), false);
+        for values in [values, reversed, sorted] {
+            for (split_rows, is_sparse) in [(1, false), (77, true), (300, false), (1201, true)] {
+                assert_eq!(
+                    origin_in_splits(&values, split_rows, is_sparse),
+                    expected,
+                    "splits of {split_rows} rows"
+                );
+            }
+        }
+        expected
     }
 
-    fn origin_in_splits([dense_rows, sparse_rows]: [usize; 2], value: impl Fn(u32) -> u32) -> Option<f64> {
-        let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
-        let [whole, split, sparse] = [(values.len(), false), (dense_rows, false), (sparse_rows, true)].map(
-            |(split_rows, is_sparse)| {
-                let check_split = |values: &[f64], bands: Option<&PrecisionCheck>| {
-                    let mut check = PrecisionCheck::new((!is_sparse).then_some(0)).with_bands(bands);
-                    values.iter().for_each(|value| match is_sparse {
-                        true => check.add_sparse((*value != 0.0).then_some((0, *value)).as_slice()),
-                        false => check.add(|_| *value),
-                    });
-                    check
-                };
-                let mut checks: Vec<_> =
-                    values.chunks(split_rows).map(|values| check_split(values, None)).collect();
-                if let Some(bands) = PrecisionCheck::bands_to_recount(&checks) {
-                    checks =
-                        values.chunks(split_rows).map(|values| check_split(values, Some(&bands))).collect();
-                }
-                let (mut origins, options) =
-                    (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
-                PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
-                origins.pop()
-            },
-        );
-        assert_eq!([whole; 2], [split, sparse]);
-        whole
+    fn origin_in_splits(values: &[f64], split_rows: usize, is_sparse: bool) -> Option<f64> {
+        let checks = std::iter::once(&[][..]).chain(values.chunks(split_rows)).map(|values| {
+            let mut check = PrecisionCheck::default();
+            values.iter().for_each(|value| match is_sparse {
+                true => check.add_sparse((*value != 0.0).then_some((0, *value)).as_slice()),
+                false => check.add_dense(&[*value]),
+            });
+            check
+        });
+        let (mut origins, options) =
+            (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
+        PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
+        origins.pop()
     }
 
     #[test]
@@ -370,46 +387,61 @@ mod tests {
     }
 
     #[test]
-    fn a_split_may_start_with_placeholders() {
+    fn a_quarter_of_the_values_may_be_placeholders() {
         for placeholder in [0, 99_991_231] {
-            for (placeholders, expected) in [(12, Some(20_240_101.0)), (290, Some(20_240_101.0)), (320, None)]
+            for (placeholders, expected) in [(12, Some(20_240_101.0)), (300, Some(20_240_101.0)), (301, None)]
             {
-                let date = |row| {
-                    if (600..600 + placeholders).contains(&row) { placeholder } else { 20_240_101 + row % 12 }
-                };
-                assert_eq!(
-                    origin_in_splits([300, 200], date),
-                    expected,
-                    "{placeholders} times {placeholder}"
-                );
+                let date = |row| if row < placeholders { placeholder } else { 20_240_101 + row % 12 };
+                assert_eq!(origin(date), expected, "{placeholders} times {placeholder}");
             }
         }
     }
 
     #[test]
-    fn splits_are_counted_again_only_for_a_column_that_may_need_an_origin() {
-        let needs_recount = |value: fn(u32) -> f64| {
-            let checks = [0, 1000, 2000].map(|start| {
-                let mut check = PrecisionCheck::new([0]);
-                (start..start + 1000).for_each(|row| check.add(|_| value(row)));
-                check
-            });
-            PrecisionCheck::bands_to_recount(&checks).is_some()
+    fn missing_values_are_not_outliers() {
+        let date = |row: u32| match row {
+            ..1100 => f64::NAN,
+            1100..1110 => 0.0,
+            _ => -f64::from(20_240_101 + row % 12),
         };
-        assert!(!needs_recount(|row| f64::from(10_000 * (1 + row / 300))));
-        assert!(needs_recount(|row| match row {
-            ..1000 => f64::NAN,
-            2000..2040 => 0.0,
-            _ => f64::from(20_240_101 + row % 12),
-        }));
+        assert_eq!(origin(date), Some(-20_240_112.0));
+        assert_eq!(origin(|_| f64::NAN), None);
     }
 
     #[test]
-    fn ordinary_columns_are_cleared_early() {
-        let mut check = PrecisionCheck::new(0..4);
-        for row in 0..30u32 {
-            check.add(|column| [0, u32::from(row % 5 > 0), row, 1_000_000 * row][column as usize].into());
+    fn values_at_both_edges_of_a_band_give_one_origin() {
+        let month = |row| match row {
+            400 => 202_301,
+            900 => 202_512,
+            _ => 202_401 + row % 12,
+        };
+        assert_eq!(origin(month), Some(202_401.0));
+    }
+
+    #[test]
+    fn a_band_may_span_bins() {
+        let time = |row: u32| if row % 10 == 0 { 0 } else { (1621 << 20) - 20 + row % 40 };
+        assert_eq!(origin(time), Some(f64::from((1621 << 20) - 19)));
+    }
+
+    #[test]
+    fn a_column_with_too_many_bins_has_no_band() {
+        for (outliers, expected) in [(63, Some(1.7e9)), (64, None)] {
+            let time =
+                |row: u32| if row < outliers { (row + 1) * 10_000_000 } else { 1_700_000_000 + row % 40 };
+            assert_eq!(origin(time), expected, "{outliers} outliers");
         }
-        assert!(check.columns.is_empty(), "{check:?}");
+    }
+
+    #[test]
+    fn ordinary_columns_are_dropped_early() {
+        let mut check = PrecisionCheck::default();
+        for row in 0..70u32 {
+            check.add_dense(&[0, u32::from(row % 5 > 0), row, 1_000_000 * row]);
+        }
+        assert!(
+            check.bands.is_empty() && check.histograms.iter().all(|column| column.bins.is_empty()),
+            "{check:?}"
+        );
     }
 }

@@ -31,10 +31,10 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<(Data, Notes)>
         ..Names::default()
     };
     splits.divide(Boundary::Line)?;
-    let (mut rows, mut labels, mut precision) = parse_all(splits, reader, &names.origins, None)?;
+    let (mut rows, mut labels, mut precision) = parse_all(splits, reader, &names.origins)?;
     if splits.is_repeatable() && precision.move_origins(&mut names.origins, options) {
         drop(rows);
-        (rows, labels, precision) = parse_all(splits, reader, &names.origins, None)?;
+        (rows, labels, precision) = parse_all(splits, reader, &names.origins)?;
     }
     let source = splits.name();
     let warning = precision
@@ -52,23 +52,15 @@ fn parse_all(
     splits: &mut Splits,
     reader: Reader,
     origins: &[f64],
-    bands: Option<&PrecisionCheck>,
 ) -> Result<(Vec<RowBuilder>, LabelIndex, PrecisionCheck)> {
     let group = splits.group();
     let (mut builders, mut summaries) = (Vec::new(), Vec::new());
-    for (rows, labels, precision) in
-        splits.parse(|_, _, input| parse(input, reader, (origins, bands), group))?
-    {
-        summaries.push((labels.values, (rows.len() > 0).then_some(precision)));
+    for (rows, labels, precision) in splits.parse(|_, _, input| parse(input, reader, origins, group))? {
+        summaries.push((labels.values, precision));
         builders.push(rows);
     }
     let (split_labels, checks): (Vec<_>, Vec<_>) =
         splits.assignment.all_gather(summaries)?.into_iter().unzip();
-    let checks: Vec<PrecisionCheck> = checks.into_iter().flatten().collect();
-    if let (None, Some(bands)) = (bands, PrecisionCheck::bands_to_recount(&checks)) {
-        drop(builders);
-        return parse_all(splits, reader, origins, Some(&bands));
-    }
     let mut labels = LabelIndex::default();
     let positions = |values: Vec<i64>| values.into_iter().map(|label| labels.position(label)).collect();
     let positions: Vec<Vec<u32>> = split_labels.into_iter().map(positions).collect();
@@ -83,13 +75,13 @@ fn parse_all(
 fn parse(
     input: &mut Input,
     reader: Reader,
-    (origins, bands): (&[f64], Option<&PrecisionCheck>),
+    origins: &[f64],
     group: Group,
 ) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
     let (Reader { options, training_data, .. }, mut report_progress) = (reader, group.progress_reporter());
     let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
     let origins = SparseOrigins::new(origins, training_data.map_or(usize::MAX, |data| data.shape.columns));
-    let (mut precision, mut entries) = (PrecisionCheck::new([]).with_bands(bands), Vec::new());
+    let (mut precision, mut entries) = (PrecisionCheck::default(), Vec::new());
     let first_index = u64::from(!options.zero_based);
     input.concatenate_files(None);
     input.for_each_line(|line| {

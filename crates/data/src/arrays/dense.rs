@@ -71,11 +71,16 @@ impl Reader<'_> {
         };
         let mut origins = origins(values, columns, options, training_data);
         if training_data.is_none() && !self.legacy_rules {
-            let mut precision = PrecisionCheck::new(
-                (0..columns as u32)
-                    .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),
-            );
-            values.chunks_exact(columns).for_each(|row| precision.add(|column| row[column as usize].into()));
+            let (mut precision, mut shifted) = (PrecisionCheck::default(), Vec::new());
+            for row in values.chunks_exact(columns) {
+                if origins.is_empty() {
+                    precision.add_dense(row);
+                } else {
+                    shifted.clear();
+                    shifted.extend(row.iter().zip(&origins).map(|(value, origin)| (*value).into() - origin));
+                    precision.add_dense(&shifted);
+                }
+            }
             if !precision.move_origins(&mut origins, options) {
                 precision.finish("the array", options, |column| column.to_string())?;
             }

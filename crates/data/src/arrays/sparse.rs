@@ -78,11 +78,11 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
     /// Returns the offset to subtract from each column so that single precision preserves its variation;
     /// empty if no column needs one.
     fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
-        let mut precision = PrecisionCheck::new([]);
+        let mut precision = PrecisionCheck::default();
         for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
             let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
-            precision.track_nonzeros(indices.iter().map(|column| *column as u32));
-            precision.add(|column| {
+            let entries = indices.iter().zip(values).map(|(column, value)| (*column as u32, (*value).into()));
+            precision.add(entries, |column| {
                 indices.binary_search(&(column as i32)).map_or(0.0, |entry| values[entry].into())
             });
         }

@@ -13,7 +13,6 @@ use super::scale_check::variance;
 use crate::column_lookup;
 use crate::columnar::Field;
 use crate::messages::{join_truncated, unknown_name_error, with_separators};
-use crate::precision::PrecisionCheck;
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
@@ -94,8 +93,6 @@ pub(super) struct Plan {
     /// Whether more rows should be profiled, because they could change an inferred column type without
     /// causing a parse error.
     pub(super) needs_larger_sample: bool,
-    /// The result of [`PrecisionCheck::bands_to_recount`] in an earlier attempt.
-    pub(super) bands: Option<PrecisionCheck>,
 }
 
 impl Plan {

@@ -80,7 +80,7 @@ pub(crate) fn read(corpus: &Corpus, source: &str, reader: Reader) -> Result<Load
     let parsed = vec![parser.finish()];
     let splits =
         Splits::undivided(Input::from_head(source, Vec::new())?, Replay::from_bytes(source, [].into()));
-    let mut loaded = merge::finish(parsed, &PrecisionCheck::new(0..0), &splits, (plan, &layout), reader)?;
+    let mut loaded = merge::finish(parsed, &PrecisionCheck::default(), &splits, (plan, &layout), reader)?;
     if let Some(text) = &mut loaded.schema.text {
         text.unit = Some(corpus.unit);
     }

@@ -126,10 +126,7 @@ impl<'a> RowParser<'a> {
             _ => FastColumn::Other,
         });
         let has_vectors = plan.roles.iter().any(|role| matches!(role, Role::Vector(_)));
-        let precision = (training_data.is_none() && !reader.legacy_rules).then(|| {
-            PrecisionCheck::new(0..if has_vectors { 0 } else { plan.numeric_count as u32 })
-                .with_bands(plan.bands.as_ref())
-        });
+        let precision = (training_data.is_none() && !reader.legacy_rules).then(PrecisionCheck::default);
         let char_ngrams = match reader.text_schema() {
             Some(text) => text.char_ngrams,
             None => TextSchema::new(Vec::new(), options).char_ngrams,
@@ -367,16 +364,16 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         match self.nonzero_features.as_ref().filter(|features| features.len() < self.values.len()) {
-            None => self.rows.set_entries(&self.values),
-            Some(features) => features
-                .iter()
-                .for_each(|column| self.rows.add_entry(*column, self.values[*column as usize] as f32)),
-        }
-        if let Some(precision) = &mut self.precision {
-            if let Some(features) = &self.nonzero_features {
-                precision.track_nonzeros(features.iter().copied());
+            None => {
+                self.rows.set_entries(&self.values);
+                self.precision.iter_mut().for_each(|precision| precision.add_dense(&self.values));
             }
-            precision.add(|column| self.values[column as usize]);
+            Some(features) => {
+                let value_of = |column: u32| self.values[column as usize];
+                let entries = features.iter().map(|column| (*column, value_of(*column)));
+                entries.clone().for_each(|(column, value)| self.rows.add_entry(column, value as f32));
+                self.precision.iter_mut().for_each(|precision| precision.add(entries.clone(), value_of));
+            }
         }
         if !self.plan.names.categories.is_empty() {
             self.categories.count_row(&self.one_hot);
@@ -415,7 +412,7 @@ impl<'a> RowParser<'a> {
             categories: self.categories,
             words: self.words,
             stats: self.stats,
-            precision: self.precision.unwrap_or_else(|| PrecisionCheck::new([])),
+            precision: self.precision.unwrap_or_default(),
         }
     }
 }

@@ -307,7 +307,7 @@ fn origins_match_the_serial_reader_if_files_start_with_placeholders() {
             };
             std::iter::once(header.to_string()).chain((0..8000).map(line)).collect()
         };
-        let files = [("train-0", 0), ("train-1", 12), ("train-2", 12), ("train-3", 12), ("test", 0)]
+        let files = [("train-0", 300), ("train-1", 12), ("train-2", 12), ("train-3", 12), ("test", 0)]
             .map(|(name, placeholders)| (format!("{name}.{extension}"), text(placeholders)));
         let case = Case::new(&files, ReadOptions { from_origins: true, ..ReadOptions::default() });
         assert_eq!(case.serial().unwrap().0.names.origins[0], 1.7e9);
