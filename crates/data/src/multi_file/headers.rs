@@ -112,14 +112,7 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<St
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())?;
-    let field = (first.decimals == Decimals::Comma).then(|| unexplained_point(&head, &dialect)).flatten();
-    let decimal_warning = field.map(|field| {
-        format!(
-            "{field} in {} is read as {}, because {file} has decimal commas; use one number format in all files",
-            next.name(),
-            field.replace('.', "")
-        )
-    });
+    let decimal_warning = decimal_mark_warning(next.name(), &head, &dialect, table);
     Ok(skipped_rows_warning(next.name(), &head, &dialect).into_iter().chain(decimal_warning).collect())
 }
 
@@ -134,13 +127,24 @@ fn skipped_rows_warning(file: &str, head: &str, dialect: &Dialect) -> Option<Str
     })
 }
 
-/// Returns a number such as `1.250`, if no number in `head` shows whether its point groups thousands.
-fn unexplained_point(head: &str, dialect: &Dialect) -> Option<String> {
+/// Returns a warning if all marks in the numbers of a later `file` may be the decimal mark that the first table does not use.
+fn decimal_mark_warning(file: &str, head: &str, dialect: &Dialect, first: &FirstTable) -> Option<String> {
+    let (expected, other, mark, contrast) = match first.dialect.decimals {
+        Decimals::Comma => (Decimals::Comma, Decimals::Plain, '.', "decimal commas"),
+        Decimals::Plain => (Decimals::Point, Decimals::Comma, ',', "no commas in its first numbers"),
+        Decimals::Point => return None,
+    };
     let is_number = |field: &str, decimals| parse_number(field, decimals).is_some();
     let fields = rows(head, dialect).flatten().flat_map(|row| row.fields);
     let marked: Vec<String> =
-        fields.filter(|field| field.contains(['.', ',']) && is_number(field, Decimals::Comma)).collect();
-    marked.first().cloned().filter(|_| marked.iter().all(|field| is_number(field, Decimals::Plain)))
+        fields.filter(|field| field.contains(['.', ',']) && is_number(field, expected)).collect();
+    let is_ambiguous = |field: &String| field.contains(mark) && is_number(field, other);
+    let field = marked.first().filter(|_| marked.iter().all(is_ambiguous))?;
+    Some(format!(
+        "{field} in {file} may be read as {}, because {} has {contrast}; use one number format in all files",
+        field.replace(mark, ""),
+        first.name
+    ))
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.

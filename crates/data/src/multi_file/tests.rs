@@ -145,12 +145,16 @@ fn a_directory_of_docword_files_may_have_vocabularies_and_empty_parts() {
 
 #[test]
 fn a_file_that_may_have_another_decimal_mark_is_reported() {
-    for (rows, is_reported) in [("1.125;0\n2.250;1\n", true), ("1.125;0\n2,5;1\n", false), ("3;0\n", false)] {
-        let second = format!("x;label\n{rows}");
-        let first = "x;label\n1,5;0\n2,25;1\n";
-        let directory = TestDir::with_files(&[("0.csv", first), ("1.csv", &second), ("2.csv", first)]);
-        let warnings = read(&directory, "").unwrap().1.warnings().concat();
-        assert_eq!(warnings.contains("1.csv is read as 1125"), is_reported, "{warnings}");
+    for [own, other] in [[",", "."], [".", ","]] {
+        for (rows, is_reported) in
+            [("1O125;0\n2O250;1\n", true), ("1O125;0\n2D5;1\n", false), ("3;0\n", false)]
+        {
+            let [first, second] = ["1D5;0\n2D25;1\n", rows]
+                .map(|rows| format!("x;label\n{rows}").replace('D', own).replace('O', other));
+            let directory = TestDir::with_files(&[("0.csv", &first), ("1.csv", &second), ("2.csv", &first)]);
+            let warnings = read(&directory, "").unwrap().1.warnings().concat();
+            assert_eq!(warnings.contains("1.csv may be read as 1125"), is_reported, "{second}: {warnings}");
+        }
     }
 }
 
