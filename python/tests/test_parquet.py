@@ -372,6 +372,15 @@ def test_int96_timestamps_keep_their_values(tmp_path, times, unit, store_schema)
     assert copied_ids(tmp_path / "rows", tmp_path) == times
 
 
+@pytest.mark.parametrize("columns", [["id", "x", "label"], ["x", "label", "id"]])
+@pytest.mark.parametrize("ending", ["\n", "\r\n"])
+def test_ids_from_a_csv_file_keep_their_line_breaks(tmp_path, columns, ending):
+    ids = ["a", "a\r\nb", "a\nb", "a\r\n\r\nb\r\n"]
+    frame = pd.DataFrame({"id": ids, "x": range(4), "label": [0, 1] * 2})
+    frame[columns].to_csv(tmp_path / "rows.csv", index=False, lineterminator=ending)
+    assert copied_ids(tmp_path / "rows.csv", tmp_path) == ids
+
+
 def test_ids_from_a_csv_file_keep_their_spaces(tmp_path):
     (data := tmp_path / "rows.csv").write_text('id,x,label\n"A1",1,0\n"A1  ",2,0\n" A1",3,1\nA1 ,4,1\n')
     assert copied_ids(data, tmp_path) == pd.read_csv(data)["id"].tolist() == ["A1", "A1  ", " A1", "A1 "]

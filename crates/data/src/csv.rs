@@ -198,7 +198,7 @@ fn parse(
     layout.skip_header(input)?;
     let mut ids = parser.reader.id_recorder(&layout.dialect)?;
     let parsed = input.for_each_file(|input| {
-        input.for_each_row_line(|line| {
+        input.for_each_row_line(|line, raw_line| {
             report_progress();
             parser.next_line();
             match separator {
@@ -213,7 +213,7 @@ fn parse(
                 _ => {}
             }
             if let Some(ids) = &mut ids {
-                ids.add_line(line, parser.row_count())?;
+                ids.add_line(raw_line, parser.row_count())?;
             }
             Ok(splitter.is_open())
         })?;

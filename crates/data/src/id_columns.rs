@@ -233,7 +233,7 @@ pub fn read_ids(source: &str) -> Result<Vec<String>> {
     let is_csv = source.to_ascii_lowercase().ends_with(".csv");
     // No line contains this separator, so an ID needs no quotes around a comma.
     let mut splitter = FieldSplitter::new(Separator::Byte(0));
-    input.for_each_row_line(|line| {
+    input.for_each_row_line(|line, _| {
         let id = match is_csv {
             true => splitter.add(line)?.then(|| splitter.fields().next()).flatten().unwrap_or_default(),
             false => line,
@@ -419,22 +419,22 @@ pub(crate) struct IdRecorder<'a> {
 
 impl IdRecorder<'_> {
     /// Handles a line after which the parser has `rows` rows, including dropped ones. The parser adds rows
-    /// without values only once another row follows; they get empty IDs.
+    /// without values only once another row follows; they get empty IDs. The line includes any carriage return, which
+    /// belongs to the value if a quoted field continues.
     pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> ParseResult<()> {
-        // On Windows, Python's `csv` module can end a line with two carriage returns.
-        if !self.splitter.add(line.strip_suffix(b"\r").unwrap_or(line))? {
+        if !self.splitter.add(line)? {
             return Ok(());
         }
+        // On Windows, Python's `csv` module can end a line with two carriage returns.
+        let ending = &line[line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1)..];
         let spool = &mut self.spool;
         while spool.rows < rows {
             let is_current = spool.rows + 1 == rows;
             for position in &self.positions {
+                let mut fields = self.splitter.untrimmed_fields().skip(*position);
+                let field = fields.next().filter(|_| is_current).unwrap_or_default();
                 spool.push(Some(
-                    self.splitter
-                        .untrimmed_fields()
-                        .nth(*position)
-                        .filter(|_| is_current)
-                        .unwrap_or_default(),
+                    field.strip_suffix(ending).filter(|_| fields.next().is_none()).unwrap_or(field),
                 ));
             }
             spool.end_row().map_err(|error| error.to_string())?;

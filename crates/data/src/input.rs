@@ -365,10 +365,10 @@ impl Input {
     /// # Errors
     /// Returns an error if the input cannot be read or decompressed, or if the line is too long.
     pub(crate) fn next_line(&mut self) -> Result<Option<&[u8]>> {
-        self.read_line(true)
+        Ok(self.read_line(true)?.map(without_carriage_return))
     }
 
-    /// Implements [`Input::next_line`]. It stops at the end of the current file unless `may_change_file` is set.
+    /// Returns the next line with any carriage return. It stops at the end of the current file unless `may_change_file` is set.
     #[inline(always)]
     fn read_line(&mut self, may_change_file: bool) -> Result<Option<&[u8]>> {
         self.line += 1;
@@ -381,8 +381,7 @@ impl Input {
         };
         let from = self.start;
         self.start = (from + length + 1).min(self.end);
-        let line = &self.buffer[from..from + length];
-        Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
+        Ok(Some(&self.buffer[from..from + length]))
     }
 
     /// Completes the partial line in the buffer. Returns its length, or `None` at the end of the input.
@@ -416,25 +415,25 @@ impl Input {
     /// # Errors
     /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
     pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> ParseResult<()>) -> Result<()> {
-        while let Some(line) = self.read_line(true)? {
+        while let Some(line) = self.read_line(true)?.map(without_carriage_return) {
             visit(line).map_err(|message| self.error(message))?;
         }
         Ok(())
     }
 
-    /// Calls `visit` with each remaining line of a table in the current file. `visit` returns whether a quoted field
-    /// continues on the next line.
+    /// Calls `visit` with each remaining line of a table in the current file, without and with its carriage return.
+    /// `visit` returns whether a quoted field continues on the next line.
     ///
     /// # Errors
     /// Returns the errors of [`Input::for_each_line`]. An unterminated quote is reported at the line where it
     /// opens.
     pub(crate) fn for_each_row_line(
         &mut self,
-        mut visit: impl FnMut(&[u8]) -> ParseResult<bool>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> ParseResult<bool>,
     ) -> Result<()> {
         let mut opened_at = 0;
         while let Some(line) = self.read_line(false)? {
-            match visit(line) {
+            match visit(without_carriage_return(line), line) {
                 Ok(false) => opened_at = 0,
                 Ok(true) if opened_at > 0 => {}
                 Ok(true) => opened_at = self.line(),
@@ -590,4 +589,9 @@ fn missing_file_message(path: &Path) -> String {
         [] => format!("{display_path}: no such file"),
         similar => format!("{display_path}: no such file; did you mean {}?", similar.join(", ")),
     }
+}
+
+#[inline(always)]
+fn without_carriage_return(line: &[u8]) -> &[u8] {
+    line.strip_suffix(b"\r").unwrap_or(line)
 }

@@ -524,7 +524,7 @@ fn parse_split(
     let mut report_progress = group.progress_reporter();
     input.for_each_file(|input| {
         let mut lines_since_empty_row = 0;
-        let parsed = input.for_each_row_line(|line| {
+        let parsed = input.for_each_row_line(|line, _| {
             report_progress();
             parser.parse_line(line)?;
             if let Some(ids) = &mut ids {
