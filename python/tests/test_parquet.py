@@ -381,6 +381,14 @@ def test_ids_from_a_csv_file_keep_their_line_breaks(tmp_path, columns, ending):
     assert copied_ids(tmp_path / "rows.csv", tmp_path) == ids
 
 
+@pytest.mark.parametrize(("bits", "time_type"), [(32, pa.date32()), (64, pa.timestamp("us"))])
+def test_the_infinite_times_of_duckdb_are_copied_by_name(tmp_path, bits, time_type):
+    infinity = 2 ** (bits - 1) - 1
+    times = pa.array([infinity, -infinity], f"int{bits}").view(time_type)
+    pq.write_table(pa.table({"id": times, "x": [0, 1], "label": [0, 1]}), tmp_path / "rows")
+    assert copied_ids(tmp_path / "rows", tmp_path) == ["infinity", "-infinity"]
+
+
 def test_ids_from_a_csv_file_keep_their_spaces(tmp_path):
     (data := tmp_path / "rows.csv").write_text('id,x,label\n"A1",1,0\n"A1  ",2,0\n" A1",3,1\nA1 ,4,1\n')
     assert copied_ids(data, tmp_path) == pd.read_csv(data)["id"].tolist() == ["A1", "A1  ", " A1", "A1 "]

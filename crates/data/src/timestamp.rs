@@ -8,12 +8,30 @@ use chrono::{DateTime, NaiveDateTime, NaiveTime, Timelike};
 use std::fmt::Write;
 
 const UTC_SUFFIX: &str = "+00:00";
+const SECONDS_PER_DAY: i64 = 86_400;
 
 /// Appends a timestamp in the standard form, or its `ticks` if it is out of range.
 pub(crate) fn push(text: &mut String, ticks: i64, ticks_per_second: i64, is_utc: bool) {
     match from_ticks(ticks, ticks_per_second) {
         Some(time) => push_date_time(text, time, is_utc),
-        None => *text += &ticks.to_string(),
+        None => push_out_of_range(text, ticks, i64::MAX),
+    }
+}
+
+/// Works like [`push`] for a date.
+pub(crate) fn push_date(text: &mut String, days: i64) {
+    match from_ticks(days * SECONDS_PER_DAY, 1) {
+        Some(time) => push_date_time(text, time, false),
+        None => push_out_of_range(text, days, i32::MAX.into()),
+    }
+}
+
+/// Appends `ticks`, or an infinity for the `max` of their type or its negation, which DuckDB stores for one.
+fn push_out_of_range(text: &mut String, ticks: i64, max: i64) {
+    match ticks {
+        _ if ticks == max => *text += "infinity",
+        _ if ticks == -max => *text += "-infinity",
+        _ => *text += &ticks.to_string(),
     }
 }
 

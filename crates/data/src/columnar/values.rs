@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 /// The index in [`Scalars::indices`] of a null value.
 pub(super) const NULL: u32 = u32::MAX;
-const SECONDS_PER_DAY: i64 = 86_400;
 
 /// One value of a column.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -263,9 +262,7 @@ impl Values {
             BinaryView => collect_text(array.as_binary_view().iter(), binary_text::push),
             FixedSizeBinary(16) => collect_text(array.as_fixed_size_binary().iter(), push_uuid),
             FixedSizeBinary(_) => collect_text(array.as_fixed_size_binary().iter(), binary_text::push),
-            Date32 => {
-                format_times(array, |text, days| timestamp::push(text, days * SECONDS_PER_DAY, 1, false))
-            }
+            Date32 => format_times(array, timestamp::push_date),
             Date64 => format_times(array, |text, ticks| timestamp::push(text, ticks, 1000, false)),
             Timestamp(unit, zone) => format_times(array, |text, ticks| {
                 timestamp::push(text, ticks, ticks_per_second(unit), zone.is_some())
