@@ -187,6 +187,15 @@ fn the_memory_that_an_error_asks_for_is_enough() {
     }
 }
 
+/// One block of all ratings would need more than the budget.
+#[test]
+fn users_with_many_ratings_fit_a_small_budget() {
+    let dir = TestDir::new();
+    stdout(&dir, "data synth:mf?users=1000&items=5000&n=1000000 --write ratings.tsv");
+    stdout(&dir, "train mf --train ratings.tsv --set rank=2 --epochs 1 --out run");
+    assert!(stdout(&dir, "recommend run --all --memory 16MB") == stdout(&dir, "recommend run --all"));
+}
+
 /// Returns ratings of 10 users for 30 items as a table with these `columns`, of which `u`, `i` and `r` name the roles.
 fn ratings_table(header: &str, columns: &str) -> String {
     let cell = |column: char, row: usize| match column {

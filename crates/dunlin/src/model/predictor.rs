@@ -24,8 +24,10 @@ const MAX_BATCH_BYTES: usize = 16 << 20;
 const MAX_BUFFER_BYTES: usize = 64 << 20;
 /// The size from which encoded rows are passed on.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The number of users in a block of ratings that is grouped by user.
-const USERS_PER_BLOCK: usize = 1024;
+/// The maximum number of users in a block of ratings that is grouped by user.
+const MAX_USERS_PER_BLOCK: usize = 1024;
+/// The mean number of training ratings in such a block, if the users have too many for [`MAX_USERS_PER_BLOCK`].
+const RATINGS_PER_BLOCK: usize = 1 << 17;
 /// The memory for the buffers of a thread that parses input.
 const PARSER_BYTES: usize = 32 << 20;
 /// The memory for each user and item on a thread that parses ratings. Every thread indexes the IDs of its own part.
@@ -165,17 +167,23 @@ impl Predictor {
     /// Returns [`SavedModel::training_metadata`] with empty blocks that divide the users into ranges. A reader that
     /// is given this as its training data groups the ratings into the same ranges.
     pub fn metadata_with_user_blocks(&self) -> Data {
-        let users = self.saved.card.shape.rows;
+        let (users, block_users) = (self.saved.card.shape.rows, self.users_per_block());
         let block = |(first_row, id): (usize, u32)| Block {
             id,
             first_row,
-            end_row: users.min(first_row + USERS_PER_BLOCK),
+            end_row: users.min(first_row + block_users),
             contents: Contents::Ratings(Ratings::default()),
         };
         Data {
-            blocks: (0..users).step_by(USERS_PER_BLOCK).zip(0..).map(block).collect(),
+            blocks: (0..users).step_by(block_users).zip(0..).map(block).collect(),
             ..self.saved.training_metadata()
         }
+    }
+
+    fn users_per_block(&self) -> usize {
+        let shape = &self.saved.card.shape;
+        let ratings_per_user = shape.entries / shape.rows.max(1);
+        (RATINGS_PER_BLOCK / ratings_per_user.max(1)).clamp(1, MAX_USERS_PER_BLOCK)
     }
 
     /// Returns the number of threads that fit in the budget if each needs `task_bytes`, and the size of each of
@@ -423,7 +431,8 @@ impl Predictor {
     /// Returns the memory for ranking items on one thread, which also holds a block of `seen`.
     fn ranking_bytes(&self, seen: &Batches) -> usize {
         let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        self.saved.algorithm.ranking_bytes(self.saved.card.shape.rows.min(USERS_PER_BLOCK)) + 2 * largest
+        self.saved.algorithm.ranking_bytes(self.saved.card.shape.rows.min(self.users_per_block()))
+            + 2 * largest
     }
 
     /// Returns the number of threads that fit in the budget if each needs `bytes`.

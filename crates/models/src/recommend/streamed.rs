@@ -86,7 +86,11 @@ impl StreamedRecommender<'_> {
             ))
         };
         let max_block_bytes = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        self.rank_in_batches(users.len(), n, 2 * max_block_bytes, &load, visit)
+        let ratings: usize = (0..seen.len()).map(|block| seen.rows(block)).sum();
+        let bytes_per_user = ratings * size_of::<u32>() / self.predictor.model().card.shape.rows.max(1);
+        let batch_bytes =
+            users.len().min(ranking::users_per_batch(n.min(self.items.shape().0))) * bytes_per_user;
+        self.rank_in_batches(users.len(), n, 2 * max_block_bytes + batch_bytes, &load, visit)
     }
 
     /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts.
