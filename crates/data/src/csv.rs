@@ -122,10 +122,8 @@ fn read_by_plan(
         };
         match attempt {
             Ok(parsed) => {
-                let checks = splits
-                    .assignment
-                    .all_gather(parsed.iter().map(|split| split.precision.clone()).collect())?;
-                let precision = PrecisionCheck::merge(checks);
+                let checks = parsed.iter().map(|split| split.precision.clone());
+                let precision = PrecisionCheck::merge_all(checks, splits.group())?;
                 if !can_retry
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)

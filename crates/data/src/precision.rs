@@ -4,8 +4,9 @@
 //! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
 //! before they are rounded.
 //!
-//! The check depends only on the set of values in a column, so it has the same result however the rows are ordered or split.
+//! The origins do not depend on how the rows are ordered or split.
 
+use super::collective::Group;
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,10 @@ const MAX_BAND_WIDTH: f64 = 1e-3;
 /// The magnitude from which a band may have outliers. Mostly constant columns of small values, such as indicators, are
 /// too common to be tracked.
 const MIN_MAGNITUDE_WITH_OUTLIERS: f64 = 1e4;
-/// The number of leading columns whose bands may have outliers. It bounds the memory for wide data.
-const MAX_HISTOGRAMS: u32 = 1 << 14;
+/// The number of leading columns whose bands may have outliers.
+const MAX_COLUMNS: usize = 1 << 14;
+/// The number of leading columns with large values that get a histogram. It bounds the memory for wide data.
+const MAX_HISTOGRAMS: usize = 256;
 /// The number of bins beyond which a column is too varied to be tracked.
 const MAX_BINS: usize = 64;
 
@@ -90,13 +93,17 @@ impl Summary {
 /// A histogram of the large values of a column. It finds a band despite outliers, such as 0 for an unknown date.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Histogram {
-    /// The non-empty bins in order, or none after an overflow.
+    /// The non-empty bins in order. After an overflow, only the band that had most of the values until then, if any.
     bins: Vec<Summary>,
     has_overflowed: bool,
     missing_count: u64,
 }
 
 impl Histogram {
+    fn is_used(&self) -> bool {
+        self.has_overflowed || !self.bins.is_empty()
+    }
+
     fn add(&mut self, values: Summary) {
         if self.has_overflowed {
             return;
@@ -109,30 +116,86 @@ impl Histogram {
     }
 
     fn overflow(&mut self) {
-        (self.bins, self.has_overflowed) = (Vec::new(), true);
+        (self.bins, self.has_overflowed) = (self.band(self.total().count).into_iter().collect(), true);
     }
 
     fn merge(&mut self, other: Histogram) {
+        other.bins.into_iter().for_each(|bin| self.add(bin));
         if other.has_overflowed {
             self.overflow();
         }
-        other.bins.into_iter().for_each(|bin| self.add(bin));
         self.missing_count += other.missing_count;
     }
 
-    /// Returns the column if adjacent bins form a band with three quarters of its values.
-    fn column(&self, index: u32, rows: u64) -> Option<Column> {
+    fn total(&self) -> Summary {
+        self.bins.iter().copied().fold(Summary::EMPTY, Summary::union)
+    }
+
+    /// Returns the fullest band of adjacent bins, if it has three quarters of `count` values.
+    fn band(&self, count: u64) -> Option<Summary> {
         let bands = (0..self.bins.len()).flat_map(|first| {
             self.bins[first..].iter().scan(Summary::EMPTY, |band, bin| {
                 *band = band.union(*bin);
                 band.is_band().then_some(*band)
             })
         });
-        let band = bands.max_by_key(|band| band.count)?;
-        let large = self.bins.iter().copied().reduce(Summary::union)?;
+        bands.max_by_key(|band| band.count).filter(|band| 4 * band.count >= 3 * count)
+    }
+
+    fn column(&self, index: u32, rows: u64) -> Option<Column> {
+        let (large, count) = (self.total(), rows.saturating_sub(self.missing_count));
         // Small values were not recorded, and zeros stand in for them.
-        let all = large.union(Summary::zeros(rows.saturating_sub(self.missing_count + large.count)));
-        (4 * band.count >= 3 * all.count).then_some(Column { index, band, all })
+        let all = large.union(Summary::zeros(count.saturating_sub(large.count)));
+        let band = self.band(if self.has_overflowed { large.count } else { count })?;
+        Some(Column { index, band, all, is_partial: self.has_overflowed })
+    }
+}
+
+/// The histograms of the first columns that have large values.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Histograms {
+    /// One per column, up to the last one with a large or missing value.
+    columns: Vec<Histogram>,
+    used_count: usize,
+    /// The index from which columns are ignored.
+    end: usize,
+}
+
+impl Default for Histograms {
+    fn default() -> Histograms {
+        Histograms { columns: Vec::new(), used_count: 0, end: MAX_COLUMNS }
+    }
+}
+
+impl Histograms {
+    #[inline]
+    fn update(&mut self, column: usize, update: impl FnOnce(&mut Histogram)) {
+        if column >= self.end {
+            return;
+        }
+        if column >= self.columns.len() {
+            self.columns.resize_with(column + 1, Histogram::default);
+        }
+        let histogram = &mut self.columns[column];
+        let was_used = histogram.is_used();
+        update(histogram);
+        self.used_count += usize::from(!was_used && histogram.is_used());
+        if self.used_count > MAX_HISTOGRAMS {
+            self.truncate(self.columns.iter().rposition(Histogram::is_used).unwrap_or(0));
+        }
+    }
+
+    fn truncate(&mut self, end: usize) {
+        self.end = self.end.min(end);
+        self.used_count -= self.columns.iter().skip(end).filter(|histogram| histogram.is_used()).count();
+        self.columns.truncate(end);
+    }
+
+    fn merge(&mut self, other: Histograms) {
+        self.truncate(other.end);
+        for (column, theirs) in other.columns.into_iter().enumerate() {
+            self.update(column, |histogram| histogram.merge(theirs));
+        }
     }
 }
 
@@ -141,6 +204,8 @@ struct Column {
     index: u32,
     band: Summary,
     all: Summary,
+    /// Whether the band reflects only some rows. It then depends on the splits, so it can give a warning but no origin.
+    is_partial: bool,
 }
 
 impl Column {
@@ -161,8 +226,7 @@ pub(crate) struct PrecisionCheck {
     rows: u64,
     /// The columns whose values are all in a band, in ascending order. Most columns leave this list in the first two rows.
     bands: Vec<(u32, Summary)>,
-    /// The histogram of each column, up to the last one with a large or missing value.
-    histograms: Vec<Histogram>,
+    histograms: Histograms,
 }
 
 impl PrecisionCheck {
@@ -204,47 +268,45 @@ impl PrecisionCheck {
         if entries.clone().fold(true, |are_small, (_, value)| are_small & is_small(value)) {
             return;
         }
-        for (column, value) in entries.filter(|(column, value)| !is_small(*value) && *column < MAX_HISTOGRAMS)
-        {
-            let histogram = self.histogram(column as usize);
-            match (value as f32).is_finite() {
+        for (column, value) in entries.filter(|(_, value)| !is_small(*value)) {
+            self.histograms.update(column as usize, |histogram| match (value as f32).is_finite() {
                 true => histogram.add(Summary::of(value)),
                 false => histogram.missing_count += 1,
-            }
+            });
         }
-    }
-
-    #[inline]
-    fn histogram(&mut self, column: usize) -> &mut Histogram {
-        if column >= self.histograms.len() {
-            self.histograms.resize_with(column + 1, Histogram::default);
-        }
-        &mut self.histograms[column]
     }
 
     fn band(&self, column: u32) -> Option<Summary> {
         self.bands.binary_search_by_key(&column, |band| band.0).ok().map(|position| self.bands[position].1)
     }
 
-    /// Combines the checks of several sets of rows.
-    pub(crate) fn merge(checks: impl IntoIterator<Item = PrecisionCheck>) -> PrecisionCheck {
-        let merge = |mut all: PrecisionCheck, other: PrecisionCheck| {
-            all.rows += other.rows;
-            all.bands.retain_mut(|(column, band)| {
+    /// Combines the `checks` of the local splits with those of the other ranks. All ranks must call this.
+    pub(crate) fn merge_all(
+        checks: impl IntoIterator<Item = PrecisionCheck>,
+        group: Group,
+    ) -> Result<PrecisionCheck> {
+        let mut local = PrecisionCheck::default();
+        checks.into_iter().for_each(|check| local.merge(check));
+        group.all_reduce(local, PrecisionCheck::merge)
+    }
+
+    fn merge(&mut self, other: PrecisionCheck) {
+        if self.rows == 0 {
+            *self = other;
+        } else if other.rows > 0 {
+            self.rows += other.rows;
+            self.bands.retain_mut(|(column, band)| {
                 other.band(*column).inspect(|theirs| *band = band.union(*theirs)).is_some() && band.is_band()
             });
-            for (column, histogram) in other.histograms.into_iter().enumerate() {
-                all.histogram(column).merge(histogram);
-            }
-            all
-        };
-        checks.into_iter().filter(|check| check.rows > 0).reduce(merge).unwrap_or_default()
+            self.histograms.merge(other.histograms);
+        }
     }
 
     /// Returns the columns that need an origin, in ascending order.
     fn affected(&self, options: &ReadOptions) -> Vec<Column> {
-        let without_outliers = self.bands.iter().map(|&(index, band)| Column { index, band, all: band });
-        let others = (0..).zip(&self.histograms).filter(|(index, _)| self.band(*index).is_none());
+        let without_outliers =
+            self.bands.iter().map(|&(index, band)| Column { index, band, all: band, is_partial: false });
+        let others = (0..).zip(&self.histograms.columns).filter(|(index, _)| self.band(*index).is_none());
         let mut columns: Vec<Column> = without_outliers
             .chain(others.filter_map(|(index, histogram)| histogram.column(index, self.rows)))
             .filter(|column| {
@@ -260,10 +322,10 @@ impl PrecisionCheck {
     /// origin moved.
     pub(crate) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
-        for column in self
-            .affected(options)
-            .into_iter()
-            .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID)
+        for column in
+            self.affected(options).into_iter().filter(|column| !column.is_partial).filter(|column| {
+                options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID
+            })
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);
@@ -366,7 +428,7 @@ mod tests {
         });
         let (mut origins, options) =
             (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
-        PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
+        PrecisionCheck::merge_all(checks, Group::single()).unwrap().move_origins(&mut origins, &options);
         origins.pop()
     }
 
@@ -434,13 +496,45 @@ mod tests {
     }
 
     #[test]
+    fn a_band_with_too_many_outliers_gives_a_warning() {
+        let mut check = PrecisionCheck::default();
+        for row in 0..2000u32 {
+            check.add_dense(&[if row % 20 == 0 { (row + 1) * 500_000 } else { 1_700_000_000 + row % 40 }]);
+        }
+        let warning = check.finish("", &ReadOptions::default(), |_| "time".into()).unwrap().unwrap();
+        assert!(warning.contains("mostly ranges from 1700000001 to 1700000039"), "{warning}");
+    }
+
+    #[test]
+    fn only_the_first_columns_with_large_values_have_a_histogram() {
+        let (count, options) =
+            (MAX_HISTOGRAMS + 9, ReadOptions { from_origins: true, ..ReadOptions::default() });
+        // Each row has a placeholder in a seventh of the columns. Column 0 has no large values.
+        let row = |row: usize| -> Vec<f64> {
+            let has_time = |column: usize| column > 0 && column % 7 != row % 7;
+            (0..count).map(|column| if has_time(column) { 1.7e9 + (row % 40) as f64 } else { 0.0 }).collect()
+        };
+        let rows: Vec<Vec<f64>> = (0..280).map(row).collect();
+        for split_rows in [1, 3, 280] {
+            let checks = rows.chunks(split_rows).map(|rows| {
+                let mut check = PrecisionCheck::default();
+                rows.iter().for_each(|row| check.add_dense(row));
+                check
+            });
+            let mut origins = Vec::new();
+            PrecisionCheck::merge_all(checks, Group::single()).unwrap().move_origins(&mut origins, &options);
+            assert_eq!(origins[1..], [1.7e9; MAX_HISTOGRAMS], "splits of {split_rows} rows");
+        }
+    }
+
+    #[test]
     fn ordinary_columns_are_dropped_early() {
         let mut check = PrecisionCheck::default();
         for row in 0..70u32 {
             check.add_dense(&[0, u32::from(row % 5 > 0), row, 1_000_000 * row]);
         }
         assert!(
-            check.bands.is_empty() && check.histograms.iter().all(|column| column.bins.is_empty()),
+            check.bands.is_empty() && check.histograms.columns.iter().all(|column| column.bins.is_empty()),
             "{check:?}"
         );
     }

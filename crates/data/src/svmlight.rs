@@ -54,13 +54,13 @@ fn parse_all(
     origins: &[f64],
 ) -> Result<(Vec<RowBuilder>, LabelIndex, PrecisionCheck)> {
     let group = splits.group();
-    let (mut builders, mut summaries) = (Vec::new(), Vec::new());
+    let (mut builders, mut local_labels, mut checks) = (Vec::new(), Vec::new(), Vec::new());
     for (rows, labels, precision) in splits.parse(|_, _, input| parse(input, reader, origins, group))? {
-        summaries.push((labels.values, precision));
+        local_labels.push(labels.values);
+        checks.push(precision);
         builders.push(rows);
     }
-    let (split_labels, checks): (Vec<_>, Vec<_>) =
-        splits.assignment.all_gather(summaries)?.into_iter().unzip();
+    let split_labels = splits.assignment.all_gather(local_labels)?;
     let mut labels = LabelIndex::default();
     let positions = |values: Vec<i64>| values.into_iter().map(|label| labels.position(label)).collect();
     let positions: Vec<Vec<u32>> = split_labels.into_iter().map(positions).collect();
@@ -68,7 +68,7 @@ fn parse_all(
         .iter_mut()
         .zip(splits.assignment.local())
         .for_each(|(rows, split)| rows.map_labels(&positions[split]));
-    Ok((builders, labels, PrecisionCheck::merge(checks)))
+    Ok((builders, labels, PrecisionCheck::merge_all(checks, group)?))
 }
 
 /// Parses the rows of one split and subtracts `origins` from their features.
