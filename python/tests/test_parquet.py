@@ -381,6 +381,13 @@ def test_ids_from_a_csv_file_keep_their_line_breaks(tmp_path, columns, ending):
     assert copied_ids(tmp_path / "rows.csv", tmp_path) == ids
 
 
+def test_ids_from_a_ratings_file_keep_their_line_breaks(tmp_path):
+    (data := tmp_path / "rows.csv").write_bytes(b'user,item,rating,id\r\n1,1,5,"a\r\nb"\r\n2,2,3,c\r\n')
+    run_cli("train", "mf", "--train", data, "--epochs=1", "--out", tmp_path / "run")
+    run_cli("predict", tmp_path / "run", data, "--id-columns=id", "--output", tmp_path / "out.parquet")
+    assert pq.read_table(tmp_path / "out.parquet")["id"].to_pylist() == ["a\r\nb", "c"]
+
+
 @pytest.mark.parametrize(("bits", "time_type"), [(32, pa.date32()), (64, pa.timestamp("us"))])
 def test_the_infinite_times_of_duckdb_are_copied_by_name(tmp_path, bits, time_type):
     infinity = 2 ** (bits - 1) - 1

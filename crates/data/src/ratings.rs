@@ -524,11 +524,11 @@ fn parse_split(
     let mut report_progress = group.progress_reporter();
     input.for_each_file(|input| {
         let mut lines_since_empty_row = 0;
-        let parsed = input.for_each_row_line(|line, _| {
+        let parsed = input.for_each_row_line(|line, raw_line| {
             report_progress();
             parser.parse_line(line)?;
             if let Some(ids) = &mut ids {
-                ids.add_line(line, parser.builder.len() + parser.stats.dropped_rows.len())?;
+                ids.add_line(raw_line, parser.builder.len() + parser.stats.dropped_rows.len())?;
             }
             lines_since_empty_row += u64::from(parser.pending_empty_rows > 0);
             Ok(parser.is_in_quoted_field)
