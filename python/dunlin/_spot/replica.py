@@ -406,7 +406,8 @@ class Replica:
             self._model.check_ties()
         self.assign(first, last, gradient, shared_update)
         optimizers = {index: self._optimizer(index) for index in range(first, last) if self._model.optimized(index)}
-        hooks = self._step_hooks.around_update(step, list(optimizers.values())) if self._step_hooks else nullcontext()
+        parts, variables = list(optimizers.values()), [self._variables[index] for index in optimizers]
+        hooks = self._step_hooks.around_update(step, parts, variables) if self._step_hooks else nullcontext()
         with hooks, without_global_hooks():
             for index, optimizer in optimizers.items():
                 self._model.reseed(step, OPTIMIZER_STREAM, index)

@@ -4,7 +4,8 @@ import warnings
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
+from inspect import isfunction, unwrap
 from typing import Any, cast
 
 import torch
@@ -13,6 +14,7 @@ from torch.optim import Optimizer
 
 from .buffers import buffers_of
 from .dataset_digest import scan
+from .external_state import mentioned_names, mentioned_strings
 from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
 from .optimizer_summaries import changed_entries, state_summaries, summarize
@@ -85,7 +87,7 @@ class SideEffectGuard:
         with watching, model.ties.copying_settings(), model.as_given(keeps_gradients=is_hook):
             tensors, attributes = _tensor_summaries(model), numeric_attributes(model)
             with (
-                self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext(),
+                self._keeping_optimizer(culprit, optimizer) if optimizer else nullcontext(),
                 keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
             ):
                 yield
@@ -99,14 +101,15 @@ class SideEffectGuard:
             warnings.warn(f"{culprit} changed {attribute}, which workers do not see and checkpoints omit", stacklevel=1)
 
     @contextmanager
-    def _keeping_optimizer(self, culprit: str, optimizer: Optimizer, is_hook: bool) -> Iterator[None]:
+    def _keeping_optimizer(self, culprit: str, optimizer: Optimizer) -> Iterator[None]:
         """Raises `ValueError` if the parameters, the settings or the state of an optimizer change.
 
         If the leader has a copy, the script may keep its own entries in the state of a parameter.
         """
         has_state = cast(StepHooks, self._step_hooks).has_state
         members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
-        attributes = plain_values(vars(optimizer)) if is_from_script(type(optimizer)) and not is_hook else {}
+        used = _names_in_step(type(optimizer))
+        attributes = plain_values(vars(optimizer)) if used else {}
         yield
         if _members(optimizer) != members:
             raise ValueError(
@@ -114,7 +117,8 @@ class SideEffectGuard:
                 "groups from the start, with a scheduler that keeps a rate at 0, or train each phase in a separate run"
             )
         for path in changed_paths(settings, _settings(optimizer)):
-            if path in settings and path not in self._own_entries:
+            is_option = path in settings or any(path.endswith(f"[{name!r}]") for name in used)
+            if is_option and path not in self._own_entries:
                 raise ValueError(
                     f"{culprit} changed {path} of the optimizer, which would have no effect; pass schedule= instead"
                 )
@@ -126,8 +130,9 @@ class SideEffectGuard:
                     "phase in a separate run. To keep other values, use new names in optimizer.state[parameter]"
                     + ("" if has_state else ", and pass leader_copy=True")
                 )
-        if attribute := _first_change(attributes, plain_values(vars(optimizer))):  # it may be only for logging
-            warnings.warn(f"{culprit} changed optimizer.{attribute}, which has no effect on training", stacklevel=1)
+        changed = used.intersection(changed_names(attributes, plain_values(vars(optimizer)))) if used else ()
+        for name in sorted(changed):  # it may be only for logging
+            warnings.warn(f"{culprit} changed optimizer.{name}, which has no effect on training", stacklevel=1)
 
     @contextmanager
     def _watching(self, culprit: str) -> Iterator[None]:
@@ -189,6 +194,22 @@ def _named_state(model: Model) -> Iterator[tuple[str, Tensor]]:
 
 def _tensor_summaries(model: Model) -> dict[str, Any]:
     return {name: (tensor.requires_grad, zlib.crc32(sampled_values(tensor))) for name, tensor in _named_state(model)}
+
+
+@cache
+def _names_in_step(kind: type) -> frozenset[str]:
+    """Returns the attributes and strings that the script's `step` mentions, also in the methods that it calls."""
+    names, pending = {"step"}, ["step"]
+    found: set[str] = set()
+    for name in pending:
+        members = (vars(base).get(name) for base in kind.__mro__ if is_from_script(base))
+        for method in (unwrap(getattr(member, "fget", member)) for member in members if member is not None):
+            if isfunction(method) and is_from_script(method):
+                mentioned = mentioned_names(method.__code__)
+                pending += mentioned - names
+                names |= mentioned
+                found |= mentioned | mentioned_strings(method.__code__)
+    return frozenset(found)
 
 
 def _members(optimizer: Optimizer) -> list[list[int]]:

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from .._checksum import checksum
 from .._parallel.replica import optimized_parameters
 from .model import Model
-from .optimizers import HOOK_ATTRIBUTES, Schedule
+from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, Schedule, changed_names
 from .reachable_state import changed_paths
 from .ties import trainable
 
@@ -71,6 +71,19 @@ def without_global_hooks() -> Iterator[None]:
             table.update(hooks)
 
 
+@contextmanager
+def _overriding(values: dict[str, Any], changes: dict[str, Any]) -> Iterator[None]:
+    """Applies `changes` to `values` within the context."""
+    previous = {name: values[name] for name in changes if name in values}
+    values.update(changes)
+    try:
+        yield
+    finally:
+        for name in changes.keys() - previous.keys():
+            values.pop(name, None)
+        values.update(previous)
+
+
 class _RemoteState(dict[str, Any]):
     """The optimizer state of a parameter, on a leader that has none."""
 
@@ -102,6 +115,8 @@ class StepHooks:
         self._next_step = 0
         #: The optimizers of the layers in the latest update. A leader without a copy has none.
         self._parts: list[Optimizer] = []
+        #: What the steps of each of them have changed outside its `state`.
+        self._variables: list[OptimizerVariables] = []
         #: The script's entries for tensors that no layer's optimizer has, such as frozen parameters.
         self._unsaved: dict[Tensor, Any] = {}
         self._guard = make_guard(self)
@@ -112,7 +127,7 @@ class StepHooks:
         return bool(self._parts)
 
     @contextmanager
-    def around_update(self, step: int, parts: list[Optimizer]) -> Iterator[None]:
+    def around_update(self, step: int, parts: list[Optimizer], variables: list[OptimizerVariables]) -> Iterator[None]:
         """Runs the hooks before and after the context, in which the optimizers of all layers take a step."""
         pre, post = script_hooks(self._given)
         if (pre or post) and step != self._next_step:
@@ -121,7 +136,7 @@ class StepHooks:
                 "state, such as a moving average",
                 stacklevel=1,
             )
-        self._next_step, self._parts = step + 1, parts
+        self._next_step, self._parts, self._variables = step + 1, parts, variables
         self._run(pre, step, is_before=True)
         if pre:  # a pre-hook may register or remove post-hooks
             _, post = script_hooks(self._given)
@@ -174,17 +189,31 @@ class StepHooks:
         state.update(self._unsaved)
         if not self._parts:  # empty entries show whether the script removes the state that only workers have
             state.update({parameter: _RemoteState() for parameter in optimized_parameters(whole)})
+        attributes, *entries = self._shared_variables() or [{}]
+        for settings, values in zip(scheduled.param_groups, entries, strict=False):
+            settings.update(values)
         with ExitStack() as undo:
+            undo.enter_context(_overriding(vars(whole), attributes))
             undo.callback(vars(whole).update, param_groups=whole.param_groups, state=whole.state)
             whole.param_groups, whole.state = list(whole.param_groups), state
             # The groups are changed in place, because the script may hold references to them.
             for group, settings in zip(whole.param_groups, scheduled.param_groups, strict=True):
-                undo.callback(group.update, {name: it for name, it in group.items() if it is not settings.get(name)})
-                if "initial_lr" not in group:
-                    undo.callback(group.pop, "initial_lr", None)
-                group.update(settings)
+                changes = {name: it for name, it in settings.items() if name not in group or it is not group[name]}
+                undo.enter_context(_overriding(group, changes))
             yield whole
             self._keep_entries(dict(whole.state))  # `load_state_dict` replaces the dictionary
+
+    def _shared_variables(self) -> list[dict[str, Any]]:
+        """Returns the `OptimizerVariables.values` on which all layers agree, such as a step count."""
+        if self._whole is not self._given:  # a factory may give each layer other groups
+            return []
+        layers = [variables.values(part) for part, variables in zip(self._parts, self._variables, strict=True)]
+        shared = []
+        for values in zip(*layers, strict=True):
+            merged = {name: value for layer in values for name, value in layer.items()}
+            differing = {name for layer in values for name in changed_names(merged, layer)}
+            shared.append({name: value for name, value in merged.items() if name not in differing})
+        return shared
 
     def _keep_entries(self, state: dict[Any, Any]) -> None:
         """Stores the state in which the script may have added, replaced or removed entries of its own."""

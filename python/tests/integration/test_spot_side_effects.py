@@ -133,6 +133,52 @@ def test_a_callback_that_changes_one_value_of_a_large_state_is_an_error():
         program.train(optimizer=optimizer, callbacks=[lambda _: optimizer.state[weight]["exp_avg"][0, 1].add_(1)])
 
 
+class Counting(torch.optim.Optimizer):
+    """SGD that counts its steps in each group, and reads an optional setting and an attribute."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.1})
+        self.calls, self.scale = 0, 1.0
+
+    @torch.no_grad()
+    def step(self):
+        """Updates the parameters."""
+        self.calls += 1
+        for group in self.param_groups:
+            group["count"] = group.get("count", 0) + 1
+            self._update(group)
+
+    def _update(self, group):
+        for weight in group["params"]:
+            weight.mul_(1 - group.get("decay", 0)).sub_(weight.grad, alpha=self.scale * group["lr"] / group["count"])
+
+
+def test_a_callback_sees_the_counters_of_the_optimizer():
+    program, counts = classifier(micro_batches=1), []
+    optimizer = Counting(program.model.parameters())
+    group = optimizer.param_groups[0]
+    program.train(optimizer=optimizer, callbacks=[lambda _: counts.append((group["count"], optimizer.calls))])
+    assert counts == [(1, 1), (2, 2), (3, 3), (4, 4)]
+
+
+@pytest.mark.parametrize("name", ["count", "decay"])
+def test_a_callback_that_sets_an_entry_which_the_step_reads_is_an_error(name):
+    program = classifier(micro_batches=1)
+    optimizer = Counting(program.model.parameters())
+    with pytest.raises(ValueError, match=rf"a callback changed param_groups\[0\]\['{name}'\]"):
+        program.train(optimizer=optimizer, callbacks=[lambda _: optimizer.param_groups[0].update({name: 0})])
+
+
+def test_a_step_hook_that_changes_an_attribute_which_the_step_reads_is_a_warning():
+    program = classifier(micro_batches=1)
+    optimizer = Counting(program.model.parameters())
+    optimizer.label = ""
+    optimizer.register_step_post_hook(lambda *_: vars(optimizer).update(label="seen", scale=0.1))
+    with pytest.warns(UserWarning, match=r"hook changed optimizer\.scale, which has no effect") as caught:
+        program.train(optimizer=optimizer)
+    assert not any("label" in str(warning.message) for warning in caught)
+
+
 def test_a_callback_may_assign_an_equal_setting():
     program = classifier(micro_batches=1)
     optimizer = torch.optim.Adam([{"params": program.model.parameters(), "best": float("nan")}], weight_decay=0)
