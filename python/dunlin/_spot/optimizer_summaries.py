@@ -20,7 +20,7 @@ _MAX_HASHED_ELEMENTS = 1 << 14
 
 
 class _LargeTensor:
-    """A sample of a tensor, which differs from an earlier one after any in-place operation too."""
+    """A sample of a tensor, which also detects in-place operations. A replacement is compared in full."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._tensor, self._sample = tensor, sampled_values(tensor)
@@ -29,7 +29,9 @@ class _LargeTensor:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, _LargeTensor) or self._sample != other._sample:
             return False
-        return self._tensor is not other._tensor or self._version == other._version
+        if self._tensor is other._tensor:
+            return self._version == other._version
+        return checksum(self._tensor) == checksum(other._tensor)
 
     def __hash__(self) -> int:
         return hash(self._sample)

@@ -126,11 +126,19 @@ def test_a_step_hook_that_changes_the_state_is_an_error(change):
         program.train(optimizer=optimizer)
 
 
-def test_a_callback_that_changes_one_value_of_a_large_state_is_an_error():
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_a_callback_that_changes_one_value_of_a_large_state_is_an_error(is_in_place):
     program = classifier(nn.Linear(8, 4096), nn.Linear(4096, 8), micro_batches=1)
     optimizer, weight = torch.optim.Adam(program.model.parameters()), program.model[1].weight
+
+    def change(_):
+        state = optimizer.state[weight]
+        if not is_in_place:
+            state["exp_avg"] = state["exp_avg"].clone()
+        state["exp_avg"][0, 1] += 1
+
     with pytest.raises(ValueError, match=r"a callback changed state.*'exp_avg'"):
-        program.train(optimizer=optimizer, callbacks=[lambda _: optimizer.state[weight]["exp_avg"][0, 1].add_(1)])
+        program.train(optimizer=optimizer, callbacks=[change])
 
 
 class Counting(torch.optim.Optimizer):
