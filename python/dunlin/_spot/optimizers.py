@@ -75,7 +75,8 @@ class Restriction:
         vars(part).update({name: OrderedDict() for name in HOOK_ATTRIBUTES})  # `step_hooks` runs them
         part.param_groups = []
         # Hyperparameters such as `betas` may have as many items as a group by chance.
-        shared = {name for name, value in optimizer.defaults.items() if isinstance(value, list | tuple)}
+        sequences = (name for name, value in optimizer.defaults.items() if isinstance(value, list | tuple) and value)
+        shared = {"betas", *sequences}
         for group, values, lists in zip(optimizer.param_groups, self._settings, self._lists, strict=True):
             is_member = [weight in selected for weight in group["params"]]
             own_values = values | {

@@ -249,14 +249,15 @@ class ScaledSgd(torch.optim.Optimizer):
 
     def __init__(self, parameters, reads_first):
         rates = [0.1 * (1 + position) for position in range(len(parameters))]
-        defaults = {"lr": 1.0, "reads_first": reads_first, "betas": (0.9,) * len(parameters)}
-        super().__init__([{"params": parameters, "rates": rates}], defaults)
+        self.shared = (0.9,) * len(parameters)
+        defaults = {"lr": 1.0, "reads_first": reads_first, "rates": (), "decays": self.shared}
+        super().__init__([{"params": parameters, "rates": rates, "betas": self.shared}], defaults)
 
     @torch.no_grad()
     def step(self):
         """Updates the parameters."""
         for group in self.param_groups:
-            assert group["betas"] == self.defaults["betas"]
+            assert group["betas"] == group["decays"] == self.shared
             for weight, rate in zip(group["params"], group["rates"], strict=False):
                 if weight.grad is not None:
                     weight.sub_(rate * weight.grad / (group["params"][0].norm() if group["reads_first"] else 1))
