@@ -60,12 +60,17 @@ def find_nonlinear_site(model: Model) -> str | None:
     """Returns a site whose weight differs between batches of equal size, although it is divided by no count."""
     batches = _equal_batches(model, min(4, len(model.dataset) // 2))
     losses = [_trace(model, batch) for batch in batches]
+    doubled = _trace(model, batches[0] * 2)
     for site in sorted(_sites(losses)):
         calls = [_calls(site, [loss]) for loss in losses]
-        # Several calls may be a loop over the samples.
-        if all(len(terms) == 1 and not terms[0].is_scaled for terms in calls):
-            weights = [term.coefficient for [term] in calls]
-            if not isclose(min(weights), max(weights), rel_tol=_WEIGHT_TOLERANCE):
+        counts = set(map(len, calls))
+        # A loop over the samples has a number of calls that depends on the batch, unlike several sums on one line.
+        if counts not in ({1}, {len(_calls(site, [doubled]))}):
+            continue
+        for terms in zip(*calls, strict=True):
+            weights = [term.coefficient for term in terms]
+            is_constant = isclose(min(weights), max(weights), rel_tol=_WEIGHT_TOLERANCE)
+            if not is_constant and not any(term.is_scaled for term in terms):
                 return site
     return None
 

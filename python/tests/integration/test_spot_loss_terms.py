@@ -625,6 +625,8 @@ def test_half_precision_weights_do_not_hide_a_small_difference():
         make(lambda x: 10 * x.amax(0).mean()).train(split=False)
     with pytest.raises(ValueError, match=r"the weight of `mean in .* changes"):
         make(lambda x: x.mean().sqrt()).train(split=False)
+    with pytest.raises(ValueError, match=r"the weight of `sum in .* changes"):
+        make(lambda x: x[:, 0].sum() / (x.sum() + 1)).train(split=False)
 
 
 class Warmup(nn.Module):
