@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -30,6 +33,20 @@ from .idle import IdleParameters
 from .job import AVERAGE_REQUEST, Job
 from .swaps import TrainedWeights
 
+#: The share of a model's trained weights from which evaluating a module counts as evaluating the model.
+_MIN_CORE_SHARE = 0.99
+
+
+@dataclass
+class _Core:
+    """How the script uses a module that has nearly all trained weights of a model."""
+
+    model_id: int
+    #: Whether it was in training mode during the model's latest training pass.
+    was_training: bool = True
+    #: The optimizer steps before the latest call of its `eval()`.
+    evaluated_at: float = -inf
+
 
 class LocalSgd:
     """Averages the replicas of the models that the script is training."""
@@ -47,8 +64,10 @@ class LocalSgd:
         #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
         #: as its moving average.
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
-        #: For each model, its `_cores`, and whether each was in training mode during the model's latest training pass.
-        self._cores = WeakKeyDictionary[nn.Module, WeakKeyDictionary[nn.Module, bool]]()
+        #: For the ID of each model, the size of each parameter that has been trained, by its `id`.
+        self._trained_sizes = defaultdict[int, dict[int, int]](dict)
+        #: The modules on which the script has called `eval()` while they had nearly all trained weights of a model.
+        self._cores = WeakKeyDictionary[nn.Module, _Core]()
         self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
@@ -102,7 +121,6 @@ class LocalSgd:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
         if ignored_buffers is not None:
             self._weights.broadcasting_models[model] = ignored_buffers
-        self._cores[model] = WeakKeyDictionary(dict.fromkeys(_cores(model), True))
         if self._has_model(model):
             return
         if self._model_steps:
@@ -115,8 +133,9 @@ class LocalSgd:
 
     def before_forward(self, model: nn.Module) -> None:
         """Record the start of a forward pass in training mode."""
-        if cores := self._cores.get(model):
-            cores.update({core: core.training for core in cores})
+        for module, core in self._cores.items():
+            if core.model_id == id(model):
+                core.was_training = module.training
         if self._is_training(model):
             self._is_in_pass[model] = True
 
@@ -172,6 +191,9 @@ class LocalSgd:
         trained = {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
         self._idle.record_training(trained, self._steps)
         self._trained_at |= {model_id: self._steps for slot in trained for model_id in slot.models}
+        for slot in trained:
+            for model_id in slot.models:
+                self._trained_sizes[model_id][id(slot.parameter)] = slot.parameter.numel()
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
         closure = self._strategy.before_step(optimizer, closure)
@@ -199,7 +221,8 @@ class LocalSgd:
     def before_evaluation(self, module: nn.Module) -> None:
         """Request an average if the script is about to evaluate a model."""
         # While they train, scripts also put single layers or a teacher in evaluation mode.
-        evaluated = [model for model in self._replica.models.values() if self._stands_for(module, model)]
+        models = self._replica.models.items()
+        evaluated = [model for model_id, model in models if self._stands_for(module, model_id)]
         pending = (model for model, graphs in self._pending_graphs.items() if graphs)
         if not evaluated or any(model in evaluated or self._is_training(model) for model in pending):
             return
@@ -256,11 +279,26 @@ class LocalSgd:
     def _has_model(self, module: nn.Module) -> bool:
         return any(module is model for model in self._replica.models.values())
 
-    def _stands_for(self, module: nn.Module, model: nn.Module) -> bool:
-        """Return whether `module` is `model`, or its core that is about to leave training mode between two passes."""
+    def _stands_for(self, module: nn.Module, model_id: int) -> bool:
+        """Return whether `eval()` on `module` starts an evaluation of a model, and record the call."""
+        model = self._replica.models[model_id]
+        if module is model:
+            return True
+        if self._is_in_pass.get(model) or not self._is_core(module, model_id):
+            return False
+        core = self._cores.setdefault(module, _Core(id(model)))
         # A core that trains in evaluation mode may enter that mode before every step.
-        is_core = module.training and self._cores[model].get(module, False) and not self._is_in_pass.get(model)
-        return module is model or is_core
+        is_routine = self._steps - core.evaluated_at < self._interval and not (module.training and core.was_training)
+        core.evaluated_at = self._steps
+        if is_routine:
+            self._record_local_read(module, "called eval() on a module that also trains in that mode")
+        return not is_routine
+
+    def _is_core(self, module: nn.Module, model_id: int) -> bool:
+        """Return whether `module` has nearly all trained weights of a model, as inside a wrapper that adds a loss."""
+        sizes = self._trained_sizes[model_id]
+        parameters = nn.Module.named_parameters(module)  # Some classes override `parameters`.
+        return sum(sizes.get(id(parameter), 0) for _, parameter in parameters) > _MIN_CORE_SHARE * sum(sizes.values())
 
     def _overlaps(self, module: nn.Module) -> bool:
         """Return whether `module` is part of a model or contains such a part, as a ``PeftModel`` around it does."""
@@ -302,6 +340,7 @@ class LocalSgd:
         followers = [model for model_id, model in models.items() if model_id not in self._trained_at]
         for model_id, model in models.items():
             self._replica.remove(model_id)
+            self._trained_sizes.pop(model_id, None)
             if model_id in self._trained_at:
                 self._followers[model] = followers
         self._trained_at.clear()
@@ -400,17 +439,3 @@ class LocalSgd:
         self._frozen_checksums = {name: checksum(tensor) for name, tensor in parameters if not tensor.requires_grad}
         self._identical_at, self._next_request = self._steps, self._steps + 1
         self._job.training.count_contributions(self._job.group.participants)
-
-
-def _cores(model: nn.Module) -> Iterator[nn.Module]:
-    """Yield the modules inside `model` that have all its trainable parameters, as in a wrapper that adds a loss."""
-
-    def trainable(module: nn.Module) -> set[Tensor]:
-        # Some classes override `parameters`.
-        return {parameter for _, parameter in nn.Module.named_parameters(module) if parameter.requires_grad}
-
-    if parameters := trainable(model):
-        for child in model.children():
-            if trainable(child) == parameters:
-                yield child
-                yield from _cores(child)

@@ -86,6 +86,28 @@ def test_a_core_that_trains_in_evaluation_mode_is_not_averaged_in_every_step():
     assert launch(in_group, Settings("local:4"), train_the_core_in_evaluation_mode) == [True] * 2
 
 
+def evaluate_a_core_after_each_epoch(habit):
+    wrapper = nn.Sequential(network := mlp())
+    wrapper.forward = lambda inputs: network(inputs) * wrapper.scale
+    wrapper.scale = nn.Parameter(torch.ones(())) if habit == "temperature" else 1
+    wrapper.teacher = mlp() if habit == "teacher" else None
+    model = DistributedDataParallel(wrapper, find_unused_parameters=True)
+    optimizer = torch.optim.SGD([it for name, it in wrapper.named_parameters() if "teacher" not in name], lr=0.1)
+    for _ in range(2):
+        train(model.train(habit != "stays in evaluation mode"), optimizer, map(batch, range(5)))
+        local = parameters(network)
+        (nn.Sequential(*network) if habit == "other container" else network).eval()
+    return local, parameters(network)
+
+
+@pytest.mark.parametrize("habit", ["temperature", "teacher", "stays in evaluation mode", "other container"])
+def test_eval_on_a_module_with_nearly_all_trained_weights_averages_the_model(habit):
+    results = launch(in_group, Settings("local:4"), evaluate_a_core_after_each_epoch, habit)
+    local, evaluated = zip(*results, strict=True)
+    assert not torch.equal(local[0][0], local[1][0])
+    assert_identical([[sum(values) / 2 for values in zip(*local, strict=True)], *evaluated])
+
+
 def recompute_statistics():
     """Return the running mean that rank 0 saves after recomputing it, and the actual mean of the layer's input."""
     network, points = trained(mlp(nn.BatchNorm1d(16))).module, batch(0)[0] + 5
