@@ -108,7 +108,8 @@ class SideEffectGuard:
         """
         has_state = cast(StepHooks, self._step_hooks).has_state
         members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
-        used = _names_in_step(type(optimizer))
+        kind: type = type(optimizer)
+        used = _names_in_step(kind)
         attributes = plain_values(vars(optimizer)) if used else {}
         yield
         if _members(optimizer) != members:
@@ -130,8 +131,8 @@ class SideEffectGuard:
                     "phase in a separate run. To keep other values, use new names in optimizer.state[parameter]"
                     + ("" if has_state else ", and pass leader_copy=True")
                 )
-        changed = used.intersection(changed_names(attributes, plain_values(vars(optimizer)))) if used else ()
-        for name in sorted(changed):  # it may be only for logging
+        changed = changed_names(attributes, plain_values(vars(optimizer))) if used else []
+        for name in sorted(used.intersection(changed)):  # it may be only for logging
             warnings.warn(f"{culprit} changed optimizer.{name}, which has no effect on training", stacklevel=1)
 
     @contextmanager
