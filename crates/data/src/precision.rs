@@ -170,7 +170,7 @@ impl Default for Histograms {
 impl Histograms {
     #[inline]
     fn update(&mut self, column: usize, update: impl FnOnce(&mut Histogram)) {
-        if column >= self.end {
+        if column >= self.end || self.columns.get(column).is_some_and(|histogram| histogram.has_overflowed) {
             return;
         }
         if column >= self.columns.len() {
