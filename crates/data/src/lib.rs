@@ -134,7 +134,7 @@ pub use source_files::{
 };
 pub use spill::{SpillTarget, read_to_disk};
 pub use suggested_fix::Fix;
-pub use summary::{DetectedFormat, Summary, describe_data, summary};
+pub use summary::{DetectedFormat, Summary, describe_data, describe_format, summary};
 pub use synth::generators;
 pub use tsv::{is_altered_in_table, table_cell, tsv_cell};
 pub use writer::write;

@@ -70,9 +70,14 @@ impl DetectedFormat {
     }
 }
 
+/// Returns the result of [`describe_format`], followed by the remarks in `notes`.
+pub fn describe_data(data: &Data, notes: &Notes) -> String {
+    [&[describe_format(data, &notes.understood)], &notes.understood.remarks[..]].concat().join("; ")
+}
+
 /// Describes in one line how training data were interpreted: `1,438 rows, 64 features, label "species": 3
 /// classes, header read`.
-pub fn describe_data(data: &Data, notes: &Notes) -> String {
+pub fn describe_format(data: &Data, detected: &DetectedFormat) -> String {
     let count = |count: usize, noun: &str| match (
         count,
         noun.strip_suffix("es").filter(|singular| singular.ends_with("ss")),
@@ -81,7 +86,7 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
         (1, None) => format!("1 {}", noun.trim_end_matches('s')),
         _ => format!("{} {noun}", with_separators(count as u64)),
     };
-    let (shape, detected) = (&data.shape, &notes.understood);
+    let shape = &data.shape;
     let mut parts = match shape.kind {
         Kind::Labelled => vec![count(shape.rows, "rows"), count(shape.columns, "features")],
         Kind::Ratings => {
@@ -100,8 +105,7 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
     }
     parts.extend(detected.header.map(|header| if header { "header read" } else { "no header" }.to_string()));
     parts.extend(detected.encoding.clone());
-    let remarks: String = detected.remarks.iter().map(|remark| format!("; {remark}")).collect();
-    parts.join(", ") + &remarks
+    parts.join(", ")
 }
 
 /// Returns the minimum, mean and maximum target, including any offset that was subtracted from them.

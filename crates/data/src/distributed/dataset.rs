@@ -2,7 +2,7 @@
 
 use super::{Group, Inputs, Part};
 use crate::{
-    Data, DetectedFormat, HoldOut, LoadedData, Names, Notes, Reader, Schema, Scratch, Shape, describe_data,
+    Data, DetectedFormat, HoldOut, LoadedData, Names, Notes, Reader, Schema, Scratch, Shape, describe_format,
     holdout, shuffle,
 };
 use dunlin_error::Result;
@@ -13,7 +13,7 @@ use std::ops::Range;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Report {
-    /// A description of the training data; see [`describe_data`].
+    /// A description of the training data; see [`describe_format`].
     pub description: String,
     /// The shape of the training data before the validation data was held out.
     pub full_shape: Shape,
@@ -53,7 +53,7 @@ impl Dataset {
     ) -> Result<(Dataset, Report)> {
         let reader = reader.with_compact_names();
         let (LoadedData { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
-        let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
+        let (description, full_shape) = (describe_format(&data, &notes.understood), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
         let (mut train, validation) = match validation {
             None => (Part { data, store }, None),

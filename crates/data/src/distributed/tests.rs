@@ -145,8 +145,9 @@ impl Case {
             }
         };
         let (datasets, reports): (Vec<_>, Vec<_>) = results.into_iter().map(Result::unwrap).unzip();
+        let description = [&[reports[0].description.clone()], &datasets[0].format.remarks[..]].concat();
         assert_eq!(
-            [vec![reports[0].description.clone()], reports[0].test_notes.warnings()].concat(),
+            [vec![description.join("; ")], reports[0].test_notes.warnings()].concat(),
             warnings,
             "seed {seed}"
         );

@@ -188,7 +188,7 @@ impl Loader<'_> {
         self.log_format.then(|| Spinner::start(format!("loading {}", file_list(&self.run.train))))
     }
 
-    /// Logs the `description`, which includes the warnings in `format`, or else only those warnings.
+    /// Logs the `description` and the warnings in `format`.
     fn log_training_data(
         self,
         (description, format): (&str, &DetectedFormat),
@@ -198,7 +198,8 @@ impl Loader<'_> {
         if self.log_format {
             log_line(&format!("dunlin: {}: {description}", file_list(&self.run.train)));
             log_validation_size(full_shape, remaining);
-        } else if self.log_warnings {
+        }
+        if self.log_warnings || self.log_format {
             log_warnings(&self.run.train, &format.remarks);
         }
     }

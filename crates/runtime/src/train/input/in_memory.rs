@@ -6,7 +6,7 @@
 use super::Loader;
 use crate::console::log_line;
 use dunlin::data::{
-    Data, DetectedFormat, Kind, LoadedData, Reader, Schema, TrainingPairs, describe_data, hold_out,
+    Data, DetectedFormat, Kind, LoadedData, Reader, Schema, TrainingPairs, describe_format, hold_out,
 };
 use dunlin::model::{Parent, SavedModel};
 use dunlin::run::Run;
@@ -40,7 +40,7 @@ impl InMemory {
         let training_reader =
             parent.as_ref().map_or(reader, |parent| reader.with_parent(&parent.names, parent.schema()));
         let LoadedData { data: mut train, notes, schema, .. } = training_reader.read(&run.train)?;
-        let (description, full_shape) = (describe_data(&train, &notes), train.shape.clone());
+        let (description, full_shape) = (describe_format(&train, &notes.understood), train.shape.clone());
         let (mut validation, mut format) = (None, notes.understood);
         if let Some(split) = run.held_out() {
             let (rest, held_out) = hold_out(train, split, &run.read)?;
