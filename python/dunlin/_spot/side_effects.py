@@ -109,7 +109,7 @@ class SideEffectGuard:
         has_state = cast(StepHooks, self._step_hooks).has_state
         members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
         kind: type = type(optimizer)
-        used = _names_in_step(kind)
+        used, keys = _names_in_step(kind)
         attributes = plain_values(vars(optimizer)) if used else {}
         yield
         if _members(optimizer) != members:
@@ -118,7 +118,7 @@ class SideEffectGuard:
                 "groups from the start, with a scheduler that keeps a rate at 0, or train each phase in a separate run"
             )
         for path in changed_paths(settings, _settings(optimizer)):
-            is_option = path in settings or any(path.endswith(f"[{name!r}]") for name in used)
+            is_option = path in settings or any(path.endswith(f"[{name!r}]") for name in keys)
             if is_option and path not in self._own_entries:
                 raise ValueError(
                     f"{culprit} changed {path} of the optimizer, which would have no effect; pass schedule= instead"
@@ -198,19 +198,17 @@ def _tensor_summaries(model: Model) -> dict[str, Any]:
 
 
 @cache
-def _names_in_step(kind: type) -> frozenset[str]:
-    """Returns the attributes and strings that the script's `step` mentions, also in the methods that it calls."""
-    names, pending = {"step"}, ["step"]
-    found: set[str] = set()
+def _names_in_step(kind: type) -> tuple[set[str], set[str]]:
+    """Returns the attributes and the strings that the script's `step` mentions, also in the methods that it calls."""
+    names, strings, pending = set[str](), set[str](), ["step"]
     for name in pending:
         members = (vars(base).get(name) for base in kind.__mro__ if is_from_script(base))
         for method in (unwrap(getattr(member, "fget", member)) for member in members if member is not None):
             if isfunction(method) and is_from_script(method):
-                mentioned = mentioned_names(method.__code__)
-                pending += mentioned - names
+                pending += (mentioned := mentioned_names(method.__code__)) - names
                 names |= mentioned
-                found |= mentioned | mentioned_strings(method.__code__)
-    return frozenset(found)
+                strings |= mentioned_strings(method.__code__)
+    return names | strings, strings  # `getattr` takes a string
 
 
 def _members(optimizer: Optimizer) -> list[list[int]]:

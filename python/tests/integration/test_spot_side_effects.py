@@ -165,7 +165,12 @@ def test_a_callback_sees_the_counters_of_the_optimizer():
     program, counts = classifier(micro_batches=1), []
     optimizer = Counting(program.model.parameters())
     group = optimizer.param_groups[0]
-    program.train(optimizer=optimizer, callbacks=[lambda _: counts.append((group["count"], optimizer.calls))])
+
+    def log(_):
+        group["scale"] = "a label, although the step reads an attribute with this name"
+        counts.append((group["count"], optimizer.calls))
+
+    program.train(optimizer=optimizer, callbacks=[log])
     assert counts == [(1, 1), (2, 2), (3, 3), (4, 4)]
 
 
