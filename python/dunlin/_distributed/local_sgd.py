@@ -12,7 +12,6 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -35,17 +34,8 @@ from .swaps import TrainedWeights
 
 #: The share of a model's trained weights from which evaluating a module counts as evaluating the model.
 _MIN_CORE_SHARE = 0.99
-
-
-@dataclass
-class _Core:
-    """How the script uses a module that has nearly all trained weights of a model."""
-
-    model_id: int
-    #: Whether it was in training mode during the model's latest training pass.
-    was_training: bool = True
-    #: The optimizer steps before the latest call of its `eval()`.
-    evaluated_at: float = -inf
+#: The steps within which another `eval()` of such a module counts as part of the training loop.
+_ROUTINE_STEPS = 8
 
 
 class LocalSgd:
@@ -66,8 +56,10 @@ class LocalSgd:
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
         #: For the ID of each model, the size of each parameter that has been trained, by its `id`.
         self._trained_sizes = defaultdict[int, dict[int, int]](dict)
-        #: The modules on which the script has called `eval()` while they had nearly all trained weights of a model.
-        self._cores = WeakKeyDictionary[nn.Module, _Core]()
+        #: For each module with nearly all trained weights of a model, the optimizer steps before its latest `eval()`.
+        self._evaluated_at = WeakKeyDictionary[nn.Module, int]()
+        #: The optimizer steps after which such a call last requested no average.
+        self._skipped_at: int | None = None
         self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
@@ -133,9 +125,6 @@ class LocalSgd:
 
     def before_forward(self, model: nn.Module) -> None:
         """Record the start of a forward pass in training mode."""
-        for module, core in self._cores.items():
-            if core.model_id == id(model):
-                core.was_training = module.training
         if self._is_training(model):
             self._is_in_pass[model] = True
 
@@ -268,6 +257,12 @@ class LocalSgd:
                 f"the script {self._local_read[1]} before the last average of the replicas, so the result has only the "
                 f"values of rank {self._job.group.rank}. To use the averaged model, first call model.eval()",
             )
+        elif self._skipped_at == self._steps != self._identical_at and self._model_steps % self._interval:
+            self._job.group.warn_once(
+                "skipped",
+                "the last eval() of a module inside the model averaged nothing, because the script calls it every few "
+                "steps. To evaluate the averaged model, call eval() on the whole model",
+            )
         self._make_identical()
         self._warn_about_differences()
 
@@ -286,12 +281,10 @@ class LocalSgd:
             return True
         if self._is_in_pass.get(model) or not self._is_core(module, model_id):
             return False
-        core = self._cores.setdefault(module, _Core(id(model)))
-        # A core that trains in evaluation mode may enter that mode before every step.
-        is_routine = self._steps - core.evaluated_at < self._interval and not (module.training and core.was_training)
-        core.evaluated_at = self._steps
+        is_routine = self._steps - self._evaluated_at.get(module, -inf) < min(_ROUTINE_STEPS, self._interval)
+        self._evaluated_at[module] = self._steps
         if is_routine:
-            self._record_local_read(module, "called eval() on a module that also trains in that mode")
+            self._skipped_at = self._steps
         return not is_routine
 
     def _is_core(self, module: nn.Module, model_id: int) -> bool:

@@ -71,10 +71,11 @@ def test_eval_on_the_only_trained_module_of_a_model_averages_it():
     assert_identical([[sum(values) / 2 for values in zip(*local, strict=True)], *evaluated])
 
 
-def train_the_core_in_evaluation_mode():
+def evaluate_the_core_in_every_step(trains_in_that_mode):
     model = DistributedDataParallel(nn.Sequential(network := mlp()))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in range(3):
+        network.train(not trains_in_that_mode)
         train(model, optimizer, [batch(step)])
         model.train()
         before = parameters(network)
@@ -82,8 +83,9 @@ def train_the_core_in_evaluation_mode():
     return all(map(torch.equal, before, parameters(network)))
 
 
-def test_a_core_that_trains_in_evaluation_mode_is_not_averaged_in_every_step():
-    assert launch(in_group, Settings("local:4"), train_the_core_in_evaluation_mode) == [True] * 2
+@pytest.mark.parametrize("trains_in_that_mode", [True, False])
+def test_a_core_that_is_evaluated_in_every_step_is_not_averaged_in_every_step(trains_in_that_mode):
+    assert launch(in_group, Settings("local:4"), evaluate_the_core_in_every_step, trains_in_that_mode) == [True] * 2
 
 
 def evaluate_a_core_after_each_epoch(habit):
