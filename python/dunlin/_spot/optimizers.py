@@ -49,6 +49,8 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
             "the script has replaced optimizer.step, but each layer gets its own optimizer; use "
             "optimizer.register_step_pre_hook or register_step_post_hook instead"
         )
+    if any("lr" not in group for group in optimizer.param_groups):
+        raise TypeError(f'a parameter group of {type(optimizer).__name__} has no learning rate; set group["lr"]')
     return Restriction(optimizer)
 
 
@@ -83,9 +85,8 @@ class Restriction:
                 name: list(compress(values[name], is_member)) for name in lists if name not in shared
             }
             part.param_groups.append({**deepcopy(own_values), "params": list(compress(group["params"], is_member))})
-        part.state = defaultdict(
-            dict, {key: deepcopy(optimizer.state[key]) for key in selected & optimizer.state.keys()}
-        )
+        keys = [key for key in optimizer.state if key in selected or not isinstance(key, Tensor)]
+        part.state = defaultdict(dict, {key: deepcopy(optimizer.state[key]) for key in keys})
         return part
 
 

@@ -82,6 +82,23 @@ class Anchored(torch.optim.Optimizer):
                 weight.lerp_(self.state[weight]["anchor"], 0.5)
 
 
+def test_the_initial_state_of_an_optimizer_may_belong_to_no_parameter():
+    found, expected = (classifier(micro_batches=1) for _ in range(2))
+    optimizer, plain = (Anchored(it.model.parameters()) for it in (found, expected))
+    optimizer.state["count"] = plain.state["count"] = 1
+    found.train(optimizer=optimizer)
+    replace(expected, optimizer=lambda _: plain).train_plain()
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+def test_an_optimizer_without_a_learning_rate_is_an_error():
+    program = classifier()
+    optimizer = Anchored(program.model.parameters())
+    del optimizer.param_groups[0]["lr"]
+    with pytest.raises(TypeError, match="Anchored has no learning rate"):
+        program.train(optimizer=optimizer)
+
+
 STATE_CHANGES = {
     "acc_delta": (torch.optim.Adadelta, lambda state, weight: state[weight]["acc_delta"].zero_()),
     "mu": (torch.optim.ASGD, lambda state, weight: state[weight].pop("mu")),
