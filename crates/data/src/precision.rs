@@ -40,36 +40,41 @@ struct Summary {
     max: f64,
     /// The largest rounding error of a value.
     max_error: f64,
-    mean: f64,
-    squared_deviations: f64,
+    /// One of the values. The sums are those of the differences from it, which avoids cancellation in the variance.
+    pivot: f64,
+    sum: f64,
+    sum_of_squares: f64,
 }
 
 impl Summary {
     const EMPTY: Summary = Summary { min: f64::INFINITY, max: f64::NEG_INFINITY, ..Summary::zeros(0) };
 
     const fn zeros(count: u64) -> Summary {
-        Summary { count, min: 0.0, max: 0.0, max_error: 0.0, mean: 0.0, squared_deviations: 0.0 }
+        Summary { count, min: 0.0, max: 0.0, max_error: 0.0, pivot: 0.0, sum: 0.0, sum_of_squares: 0.0 }
     }
 
     fn of(value: f64) -> Summary {
         let max_error = (value - f64::from(value as f32)).abs();
-        Summary { count: 1, min: value, max: value, max_error, mean: value, squared_deviations: 0.0 }
+        Summary { min: value, max: value, max_error, pivot: value, ..Summary::zeros(1) }
     }
 
-    /// Summarizes the values of both, with Chan's formula for the variance.
-    #[inline]
+    #[inline(always)]
     fn union(self, other: Summary) -> Summary {
-        let (count, gap) = (self.count + other.count, other.mean - self.mean);
-        let shift = gap * (other.count as f64 / count.max(1) as f64);
+        if self.count == 0 || other.count == 0 {
+            return if self.count == 0 { other } else { self };
+        }
+        // These are faster than the methods of `f64`, which handle NaN.
+        let (min, max) = (|a: f64, b| if a < b { a } else { b }, |a: f64, b| if a > b { a } else { b });
+        let shift = other.pivot - self.pivot;
+        let sum = other.sum + other.count as f64 * shift;
         Summary {
-            count,
-            min: self.min.min(other.min),
-            max: self.max.max(other.max),
-            max_error: self.max_error.max(other.max_error),
-            mean: self.mean + shift,
-            squared_deviations: self.squared_deviations
-                + other.squared_deviations
-                + gap * shift * self.count as f64,
+            count: self.count + other.count,
+            min: min(self.min, other.min),
+            max: max(self.max, other.max),
+            max_error: max(self.max_error, other.max_error),
+            pivot: self.pivot,
+            sum: self.sum + sum,
+            sum_of_squares: self.sum_of_squares + other.sum_of_squares + shift * (sum + other.sum),
         }
     }
 
@@ -104,7 +109,18 @@ impl Histogram {
         self.has_overflowed || !self.bins.is_empty()
     }
 
+    #[inline(always)]
     fn add(&mut self, values: Summary) {
+        // Bins are usually adjacent, so the middle one shows where to look.
+        let middle = self.bins.len() / 2;
+        let distance = values.bin().wrapping_sub(self.bins.get(middle).map_or(0, Summary::bin));
+        match self.bins.get_mut(middle.wrapping_add(distance as usize)) {
+            Some(bin) if bin.bin() == values.bin() && !self.has_overflowed => *bin = bin.union(values),
+            _ => self.search_and_add(values),
+        }
+    }
+
+    fn search_and_add(&mut self, values: Summary) {
         if self.has_overflowed {
             return;
         }
@@ -168,7 +184,19 @@ impl Default for Histograms {
 }
 
 impl Histograms {
-    #[inline]
+    #[inline(always)]
+    fn add(&mut self, column: usize, value: f64) {
+        match (value as f32).is_finite() {
+            true => self.update(
+                column,
+                #[inline(always)]
+                |histogram| histogram.add(Summary::of(value)),
+            ),
+            false => self.update(column, |histogram| histogram.missing_count += 1),
+        }
+    }
+
+    #[inline(always)]
     fn update(&mut self, column: usize, update: impl FnOnce(&mut Histogram)) {
         if column >= self.end || self.columns.get(column).is_some_and(|histogram| histogram.has_overflowed) {
             return;
@@ -214,9 +242,10 @@ impl Column {
     }
 
     fn has_tiny_deviation(&self) -> bool {
-        let Summary { count, min, max, mean, squared_deviations, .. } = self.all;
-        max - min >= MAX_NOISE * max.abs()
-            && squared_deviations / (count as f64) < (MIN_RELATIVE_DEVIATION * mean).powi(2)
+        let Summary { count, min, max, pivot, sum, sum_of_squares, .. } = self.all;
+        let offset = sum / count as f64;
+        let variance = sum_of_squares / count as f64 - offset * offset;
+        max - min >= MAX_NOISE * max.abs() && variance < (MIN_RELATIVE_DEVIATION * (pivot + offset)).powi(2)
     }
 }
 
@@ -269,10 +298,7 @@ impl PrecisionCheck {
             return;
         }
         for (column, value) in entries.filter(|(_, value)| !is_small(*value)) {
-            self.histograms.update(column as usize, |histogram| match (value as f32).is_finite() {
-                true => histogram.add(Summary::of(value)),
-                false => histogram.missing_count += 1,
-            });
+            self.histograms.add(column as usize, value);
         }
     }
 
@@ -437,6 +463,9 @@ mod tests {
         assert_eq!(origin(|row| 202_401 + row % 12), Some(202_401.0));
         assert_eq!(origin(|row| if row == 7 { 202_001 } else { 202_401 + row % 12 }), Some(202_401.0));
         assert_eq!(origin(|row| 2023 + row % 2), None);
+        // The standard deviations are 19.9 and 20.2, and the limit is 20.0.
+        assert_eq!(origin(|row| 200_000 + row * 69 / 1201), Some(200_000.0));
+        assert_eq!(origin(|row| 200_000 + row * 70 / 1201), None);
         assert_eq!(origin(|_| 202_401), None);
     }
 
