@@ -88,6 +88,13 @@ impl Summary {
         self.min.to_bits() >> (f64::MANTISSA_DIGITS - 11)
     }
 
+    fn has_tiny_deviation(&self) -> bool {
+        let Summary { count, min, max, pivot, sum, sum_of_squares, .. } = *self;
+        let offset = sum / count as f64;
+        let variance = sum_of_squares / count as f64 - offset * offset;
+        max - min >= MAX_NOISE * max.abs() && variance < (MIN_RELATIVE_DEVIATION * (pivot + offset)).powi(2)
+    }
+
     fn relative_error(&self) -> f64 {
         let range = self.max - self.min;
         // A range below this limit is only arithmetic noise in a constant column.
@@ -127,19 +134,19 @@ impl Histogram {
         match self.bins.binary_search_by_key(&values.bin(), Summary::bin) {
             Ok(position) => self.bins[position] = self.bins[position].union(values),
             Err(position) if self.bins.len() < MAX_BINS => self.bins.insert(position, values),
-            Err(_) => self.overflow(),
+            Err(_) => {
+                self.bins = self.band(self.total().count).into_iter().collect();
+                self.has_overflowed = true;
+            }
         }
-    }
-
-    fn overflow(&mut self) {
-        (self.bins, self.has_overflowed) = (self.band(self.total().count).into_iter().collect(), true);
     }
 
     fn merge(&mut self, other: Histogram) {
-        other.bins.into_iter().for_each(|bin| self.add(bin));
         if other.has_overflowed {
-            self.overflow();
+            *self = other;
+            return;
         }
+        other.bins.into_iter().for_each(|bin| self.add(bin));
         self.missing_count += other.missing_count;
     }
 
@@ -240,13 +247,6 @@ impl Column {
     fn has_outliers(&self) -> bool {
         self.band.count < self.all.count
     }
-
-    fn has_tiny_deviation(&self) -> bool {
-        let Summary { count, min, max, pivot, sum, sum_of_squares, .. } = self.all;
-        let offset = sum / count as f64;
-        let variance = sum_of_squares / count as f64 - offset * offset;
-        max - min >= MAX_NOISE * max.abs() && variance < (MIN_RELATIVE_DEVIATION * (pivot + offset)).powi(2)
-    }
 }
 
 /// A streaming check for columns that have all or most of their values in a band.
@@ -337,7 +337,8 @@ impl PrecisionCheck {
             .chain(others.filter_map(|(index, histogram)| histogram.column(index, self.rows)))
             .filter(|column| {
                 column.band.relative_error() > WARNING_THRESHOLD
-                    || options.is_shift_invariant() && column.has_tiny_deviation()
+                    || options.is_shift_invariant()
+                        && [column.band, column.all].iter().any(Summary::has_tiny_deviation)
             })
             .collect();
         columns.sort_by_key(|column| column.index);
@@ -475,6 +476,12 @@ mod tests {
             let date = |row| if row % 25 < 2 { placeholder } else { 20_240_101 + row % 12 };
             assert_eq!(origin(date), Some(20_240_101.0), "{placeholder}");
         }
+    }
+
+    #[test]
+    fn placeholders_do_not_hide_a_tiny_deviation() {
+        assert_eq!(origin(|row| if row % 20 == 0 { 0 } else { 202_401 + row % 12 }), Some(202_401.0));
+        assert_eq!(origin(|row| if row % 20 == 0 { 0 } else { 202_401 }), None);
     }
 
     #[test]
