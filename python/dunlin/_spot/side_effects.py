@@ -87,7 +87,7 @@ class SideEffectGuard:
         with watching, model.ties.copying_settings(), model.as_given(keeps_gradients=is_hook):
             tensors, attributes = _tensor_summaries(model), numeric_attributes(model)
             with (
-                self._keeping_optimizer(culprit, optimizer) if optimizer else nullcontext(),
+                self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext(),
                 keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
             ):
                 yield
@@ -101,7 +101,7 @@ class SideEffectGuard:
             warnings.warn(f"{culprit} changed {attribute}, which workers do not see and checkpoints omit", stacklevel=1)
 
     @contextmanager
-    def _keeping_optimizer(self, culprit: str, optimizer: Optimizer) -> Iterator[None]:
+    def _keeping_optimizer(self, culprit: str, optimizer: Optimizer, is_hook: bool) -> Iterator[None]:
         """Raises `ValueError` if the parameters, the settings or the state of an optimizer change.
 
         If the leader has a copy, the script may keep its own entries in the state of a parameter.
@@ -110,7 +110,9 @@ class SideEffectGuard:
         members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
         kind: type = type(optimizer)
         used, keys = _names_in_step(kind)
-        attributes = plain_values(vars(optimizer)) if used else {}
+        attributes = plain_values(vars(optimizer)) if is_from_script(kind) else {}
+        if is_hook:  # it may be a method of the optimizer that has its own attributes
+            attributes = {name: attributes[name] for name in used & attributes.keys()}
         yield
         if _members(optimizer) != members:
             raise ValueError(
@@ -131,9 +133,9 @@ class SideEffectGuard:
                     "phase in a separate run. To keep other values, use new names in optimizer.state[parameter]"
                     + ("" if has_state else ", and pass leader_copy=True")
                 )
-        changed = changed_names(attributes, plain_values(vars(optimizer))) if used else []
-        for name in sorted(used.intersection(changed)):  # it may be only for logging
-            warnings.warn(f"{culprit} changed optimizer.{name}, which has no effect on training", stacklevel=1)
+        if attributes and (attribute := _first_change(attributes, plain_values(vars(optimizer)))):
+            # It may be only for logging.
+            warnings.warn(f"{culprit} changed optimizer.{attribute}, which has no effect on training", stacklevel=1)
 
     @contextmanager
     def _watching(self, culprit: str) -> Iterator[None]:
