@@ -4,7 +4,7 @@
 //! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
 //! before they are rounded.
 //!
-//! The origins do not depend on how the rows are ordered or split.
+//! The result does not depend on how the rows are ordered or split.
 
 use super::collective::Group;
 use super::{ReadOptions, feature_remap};
@@ -29,8 +29,8 @@ const MIN_MAGNITUDE_WITH_OUTLIERS: f64 = 1e4;
 const MAX_COLUMNS: usize = 1 << 14;
 /// The number of leading columns with large values that get a histogram. It bounds the memory for wide data.
 const MAX_HISTOGRAMS: usize = 256;
-/// The number of bins beyond which a column is too varied to be tracked.
-const MAX_BINS: usize = 64;
+/// The number of bins beyond which a column is too varied to be tracked. For Unix times, they cover 17 years.
+const MAX_BINS: usize = 512;
 
 /// A summary of some values of a column.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -105,7 +105,7 @@ impl Summary {
 /// A histogram of the large values of a column. It finds a band despite outliers, such as 0 for an unknown date.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Histogram {
-    /// The non-empty bins in order. After an overflow, only the band that had most of the values until then, if any.
+    /// The non-empty bins in order, or none after an overflow.
     bins: Vec<Summary>,
     has_overflowed: bool,
     missing_count: u64,
@@ -122,7 +122,7 @@ impl Histogram {
         let middle = self.bins.len() / 2;
         let distance = values.bin().wrapping_sub(self.bins.get(middle).map_or(0, Summary::bin));
         match self.bins.get_mut(middle.wrapping_add(distance as usize)) {
-            Some(bin) if bin.bin() == values.bin() && !self.has_overflowed => *bin = bin.union(values),
+            Some(bin) if bin.bin() == values.bin() => *bin = bin.union(values),
             _ => self.search_and_add(values),
         }
     }
@@ -134,10 +134,7 @@ impl Histogram {
         match self.bins.binary_search_by_key(&values.bin(), Summary::bin) {
             Ok(position) => self.bins[position] = self.bins[position].union(values),
             Err(position) if self.bins.len() < MAX_BINS => self.bins.insert(position, values),
-            Err(_) => {
-                self.bins = self.band(self.total().count).into_iter().collect();
-                self.has_overflowed = true;
-            }
+            Err(_) => (self.bins, self.has_overflowed) = (Vec::new(), true),
         }
     }
 
@@ -150,27 +147,19 @@ impl Histogram {
         self.missing_count += other.missing_count;
     }
 
-    fn total(&self) -> Summary {
-        self.bins.iter().copied().fold(Summary::EMPTY, Summary::union)
-    }
-
-    /// Returns the fullest band of adjacent bins, if it has three quarters of `count` values.
-    fn band(&self, count: u64) -> Option<Summary> {
+    /// Returns the column if adjacent bins form a band with three quarters of its values.
+    fn column(&self, index: u32, rows: u64) -> Option<Column> {
         let bands = (0..self.bins.len()).flat_map(|first| {
             self.bins[first..].iter().scan(Summary::EMPTY, |band, bin| {
                 *band = band.union(*bin);
                 band.is_band().then_some(*band)
             })
         });
-        bands.max_by_key(|band| band.count).filter(|band| 4 * band.count >= 3 * count)
-    }
-
-    fn column(&self, index: u32, rows: u64) -> Option<Column> {
-        let (large, count) = (self.total(), rows.saturating_sub(self.missing_count));
+        let band = bands.max_by_key(|band| band.count)?;
+        let large = self.bins.iter().copied().reduce(Summary::union)?;
         // Small values were not recorded, and zeros stand in for them.
-        let all = large.union(Summary::zeros(count.saturating_sub(large.count)));
-        let band = self.band(if self.has_overflowed { large.count } else { count })?;
-        Some(Column { index, band, all, is_partial: self.has_overflowed })
+        let all = large.union(Summary::zeros(rows.saturating_sub(self.missing_count + large.count)));
+        (4 * band.count >= 3 * all.count).then_some(Column { index, band, all })
     }
 }
 
@@ -239,8 +228,6 @@ struct Column {
     index: u32,
     band: Summary,
     all: Summary,
-    /// Whether the band reflects only some rows. It then depends on the splits, so it can give a warning but no origin.
-    is_partial: bool,
 }
 
 impl Column {
@@ -330,8 +317,7 @@ impl PrecisionCheck {
 
     /// Returns the columns that need an origin, in ascending order.
     fn affected(&self, options: &ReadOptions) -> Vec<Column> {
-        let without_outliers =
-            self.bands.iter().map(|&(index, band)| Column { index, band, all: band, is_partial: false });
+        let without_outliers = self.bands.iter().map(|&(index, band)| Column { index, band, all: band });
         let others = (0..).zip(&self.histograms.columns).filter(|(index, _)| self.band(*index).is_none());
         let mut columns: Vec<Column> = without_outliers
             .chain(others.filter_map(|(index, histogram)| histogram.column(index, self.rows)))
@@ -349,10 +335,10 @@ impl PrecisionCheck {
     /// origin moved.
     pub(crate) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
-        for column in
-            self.affected(options).into_iter().filter(|column| !column.is_partial).filter(|column| {
-                options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID
-            })
+        for column in self
+            .affected(options)
+            .into_iter()
+            .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID)
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);
@@ -523,22 +509,19 @@ mod tests {
     }
 
     #[test]
-    fn a_column_with_too_many_bins_has_no_band() {
-        for (outliers, expected) in [(63, Some(1.7e9)), (64, None)] {
+    fn scattered_outliers_hide_a_band_only_if_they_fill_all_bins() {
+        for (outliers, expected) in [(MAX_BINS - 1, &[1.7e9][..]), (MAX_BINS, &[])] {
             let time =
-                |row: u32| if row < outliers { (row + 1) * 10_000_000 } else { 1_700_000_000 + row % 40 };
-            assert_eq!(origin(time), expected, "{outliers} outliers");
+                |row: usize| if row < outliers { 1e9 - 1e6 * row as f64 } else { 1.7e9 + (row % 40) as f64 };
+            let values: Vec<f64> = (0..4000).map(time).collect();
+            for split_rows in [300, 4000] {
+                assert_eq!(
+                    origin_in_splits(&values, split_rows, false).as_slice(),
+                    expected,
+                    "{outliers} outliers"
+                );
+            }
         }
-    }
-
-    #[test]
-    fn a_band_with_too_many_outliers_gives_a_warning() {
-        let mut check = PrecisionCheck::default();
-        for row in 0..2000u32 {
-            check.add_dense(&[if row % 20 == 0 { (row + 1) * 500_000 } else { 1_700_000_000 + row % 40 }]);
-        }
-        let warning = check.finish("", &ReadOptions::default(), |_| "time".into()).unwrap().unwrap();
-        assert!(warning.contains("mostly ranges from 1700000001 to 1700000039"), "{warning}");
     }
 
     #[test]
@@ -566,7 +549,7 @@ mod tests {
     #[test]
     fn ordinary_columns_are_dropped_early() {
         let mut check = PrecisionCheck::default();
-        for row in 0..70u32 {
+        for row in 0..600u32 {
             check.add_dense(&[0, u32::from(row % 5 > 0), row, 1_000_000 * row]);
         }
         assert!(
