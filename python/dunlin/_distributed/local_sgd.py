@@ -12,7 +12,6 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -34,8 +33,8 @@ from .swaps import TrainedWeights
 
 #: The share of a model's trained weights from which evaluating a module counts as evaluating the model.
 _MIN_CORE_SHARE = 0.99
-#: The steps within which another `eval()` of such a module counts as part of the training loop.
-_ROUTINE_STEPS = 8
+#: The steps within which three calls of its `eval()` count as part of the training loop.
+_ROUTINE_STEPS = 6
 
 
 class LocalSgd:
@@ -56,8 +55,8 @@ class LocalSgd:
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
         #: For the ID of each model, the size of each parameter that has been trained, by its `id`.
         self._trained_sizes = defaultdict[int, dict[int, int]](dict)
-        #: For each module with nearly all trained weights of a model, the optimizer steps before its latest `eval()`.
-        self._evaluated_at = WeakKeyDictionary[nn.Module, int]()
+        #: For each module with nearly all trained weights of a model, the steps before its latest calls of `eval()`.
+        self._evaluated_at = WeakKeyDictionary[nn.Module, list[int]]()
         #: The optimizer steps after which such a call last requested no average.
         self._skipped_at: int | None = None
         self._idle = IdleParameters(interval)
@@ -281,8 +280,8 @@ class LocalSgd:
             return True
         if self._is_in_pass.get(model) or not self._is_core(module, model_id):
             return False
-        is_routine = self._steps - self._evaluated_at.get(module, -inf) < min(_ROUTINE_STEPS, self._interval)
-        self._evaluated_at[module] = self._steps
+        calls = self._evaluated_at[module] = sorted({*self._evaluated_at.get(module, ()), self._steps})[-3:]
+        is_routine = len(calls) == 3 and self._steps - calls[0] <= _ROUTINE_STEPS
         if is_routine:
             self._skipped_at = self._steps
         return not is_routine

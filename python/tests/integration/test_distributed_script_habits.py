@@ -95,8 +95,8 @@ def evaluate_a_core_after_each_epoch(habit):
     wrapper.teacher = mlp() if habit == "teacher" else None
     model = DistributedDataParallel(wrapper, find_unused_parameters=True)
     optimizer = torch.optim.SGD([it for name, it in wrapper.named_parameters() if "teacher" not in name], lr=0.1)
-    for _ in range(2):
-        train(model.train(habit != "stays in evaluation mode"), optimizer, map(batch, range(5)))
+    for steps in (6, 6, 1):
+        train(model.train(habit != "stays in evaluation mode"), optimizer, map(batch, range(steps)))
         local = parameters(network)
         (nn.Sequential(*network) if habit == "other container" else network).eval()
     return local, parameters(network)
