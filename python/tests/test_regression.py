@@ -4,6 +4,7 @@ import subprocess
 
 import dunlin
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import sparse
 from sklearn.datasets import load_diabetes
@@ -129,6 +130,14 @@ def test_unix_times_stay_exact(name, settings, tolerance, source, tmp_path):
     if source != "array":
         printed = subprocess.check_output(["dunlin", "predict", tmp_path / "run", path], timeout=60)
         assert rmse(np.array(printed.split(), dtype=float), y) < tolerance
+
+
+@pytest.mark.parametrize("convert", [np.asarray, sparse.csr_matrix, pd.DataFrame])
+def test_unix_times_with_placeholders_give_a_warning_without_an_intercept(convert):
+    rows = np.arange(200)
+    times = np.where(rows % 20 == 0, 0, 1.7e9 + rows % 40)
+    with pytest.warns(UserWarning, match="mostly ranges from 1700000001 to 1700000039"):
+        dunlin.train("lasso", (convert(times[:, None]), rows / 7), set={"intercept": False}, epochs=1)
 
 
 def test_unix_times_without_an_intercept_are_rejected():

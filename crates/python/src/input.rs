@@ -5,8 +5,8 @@ use crate::errors::to_py_err;
 use crate::options::with_flags;
 use crate::table::Table;
 use dunlin::data::{
-    Block, Csr, Data, KeyRole, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, WeightedLabels,
-    pair_rows,
+    Block, Csr, Data, KeyRole, Kind, Labels, Names, Notes, Ratings, ReadOptions, Reader, Schema,
+    WeightedLabels, pair_rows,
 };
 use dunlin::{Error, Result};
 use numpy::{PyReadonlyArray1, PyReadonlyArray2};
@@ -129,7 +129,7 @@ pub(crate) fn read(
                 )));
             }
             let reference = purpose.reference();
-            let rows = from_arrays(py, arrays, input, options, purpose)?;
+            let (rows, notes) = from_arrays(py, arrays, input, options, purpose)?;
             let data =
                 py.detach(|| pair_rows(rows, "X", &options.pairing, options.blocks, reference.is_some()));
             let mut schema = Schema::default();
@@ -137,7 +137,8 @@ pub(crate) fn read(
                 let roles = [KeyRole::User, KeyRole::Item].into_iter().zip(*has_strings);
                 roles.filter(|(_, is_text)| *is_text).for_each(|(role, _)| schema.declare_text(role));
             }
-            Ok(Dataset { data: data.map_err(to_py_err)?, schema, warnings: Vec::new() })
+            let warnings = notes.warnings().iter().map(|text| format!("X: {text}")).collect();
+            Ok(Dataset { data: data.map_err(to_py_err)?, schema, warnings })
         }
     }
 }
@@ -196,7 +197,7 @@ fn from_arrays(
     (_, label_array, weights): &LabeledInput,
     options: &ReadOptions,
     purpose: Purpose,
-) -> PyResult<Data> {
+) -> PyResult<(Data, Notes)> {
     let integers: Vec<i64>;
     let labels = match label_array {
         None => Labels::None,
@@ -245,12 +246,14 @@ fn from_arrays(
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
             let ratings = Ratings { users, items, ratings: ratings.as_slice()?.to_vec() };
             let names = Names { rows: rows.clone(), columns: columns.clone(), ..Names::default() };
-            py.detach(|| Data::from_ratings(ratings, names, options, purpose.reference()))
+            py.detach(|| {
+                Ok((Data::from_ratings(ratings, names, options, purpose.reference())?, Notes::default()))
+            })
         }
     };
-    let data = converted.map_err(to_py_err)?;
+    let (data, notes) = converted.map_err(to_py_err)?;
     match options.kind.filter(|kind| *kind != data.shape.kind) {
-        None => Ok(data),
+        None => Ok((data, notes)),
         Some(kind) => Err(to_py_err(Error::Data(format!(
             "the data are {}, but this model requires {}",
             describe_kind(data.shape.kind),
@@ -265,10 +268,12 @@ fn from_sparse<T: Copy + Into<f64>>(
     labels: WeightedLabels,
     options: &ReadOptions,
     purpose: Purpose,
-) -> Result<Data> {
+) -> Result<(Data, Notes)> {
     let table = Csr::new(offsets, columns, values, width)?;
     match options.kind {
-        Some(Kind::Documents) => Data::from_counts(table, options, purpose.reference()),
+        Some(Kind::Documents) => {
+            Ok((Data::from_counts(table, options, purpose.reference())?, Notes::default()))
+        }
         _ => purpose.reader(options).read_csr(table, labels),
     }
 }

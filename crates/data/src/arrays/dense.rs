@@ -2,7 +2,7 @@
 
 use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::precision::PrecisionCheck;
-use crate::{Contents, Data, DenseRows, Names, ReadOptions, Reader, SparseRows};
+use crate::{Contents, Data, DenseRows, Names, Notes, ReadOptions, Reader, SparseRows};
 use dunlin_error::{Error, Result};
 use dunlin_os::memory::vec_to_fill;
 use std::ops::Range;
@@ -35,12 +35,12 @@ impl Data {
         options: &ReadOptions,
         training_data: Option<&Data>,
     ) -> Result<Data> {
-        Reader { training_data, ..Reader::new(options) }.read_dense(values, columns, labels.into())
+        Ok(Reader { training_data, ..Reader::new(options) }.read_dense(values, columns, labels.into())?.0)
     }
 }
 
 impl Reader<'_> {
-    /// Builds a dataset like [`Data::from_dense`], with the options and rules of this reader.
+    /// Builds a dataset like [`Data::from_dense`], with the options and rules of this reader. Also returns its warnings.
     ///
     /// # Errors
     /// Returns the errors of that function.
@@ -49,7 +49,7 @@ impl Reader<'_> {
         values: &[T],
         columns: usize,
         labels: WeightedLabels,
-    ) -> Result<Data> {
+    ) -> Result<(Data, Notes)> {
         let Reader { options, training_data, .. } = self;
         let rows = values.len() / columns.max(1);
         check_sizes(rows, columns, training_data)?;
@@ -69,7 +69,7 @@ impl Reader<'_> {
                 (&kept_rows[..], rows.len())
             }
         };
-        let mut origins = origins(values, columns, options, training_data);
+        let (mut origins, mut notes) = (origins(values, columns, options, training_data), Notes::default());
         if training_data.is_none() && !self.legacy_rules {
             let (mut precision, mut shifted) = (PrecisionCheck::default(), Vec::new());
             for row in values.chunks_exact(columns) {
@@ -82,7 +82,7 @@ impl Reader<'_> {
                 }
             }
             if !precision.move_origins(&mut origins, options) {
-                precision.finish("the array", options, |column| column.to_string())?;
+                notes.add_remarks(precision.finish("the array", options, |column| column.to_string())?);
             }
         }
         if !origins.is_empty() {
@@ -107,7 +107,7 @@ impl Reader<'_> {
             entries += u64::from(length);
             rows.lengths.push(length);
         }
-        rows.into_data(
+        let data = rows.into_data(
             |range, entries| match entries {
                 None => matrix.dense(range),
                 Some(entries) => matrix.sparse(range, entries),
@@ -116,7 +116,8 @@ impl Reader<'_> {
                 Contents::Sparse(rows) => rows.locate_entry(entry),
                 _ => (entry / columns, entry % columns),
             },
-        )
+        )?;
+        Ok((data, notes))
     }
 }
 

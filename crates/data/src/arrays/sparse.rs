@@ -3,7 +3,7 @@
 use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::docword::{DocumentsBuilder, MAX_WORD_COUNT};
 use crate::precision::{PrecisionCheck, SparseOrigins};
-use crate::{Contents, Data, DenseRows, Names, ReadOptions, Reader, SparseRows};
+use crate::{Contents, Data, DenseRows, Names, Notes, ReadOptions, Reader, SparseRows};
 use dunlin_error::{Error, Result};
 use std::ops::Range;
 
@@ -77,7 +77,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
 
     /// Returns the offset to subtract from each column so that single precision preserves its variation;
     /// empty if no column needs one.
-    fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
+    fn origins(&self, options: &ReadOptions, notes: &mut Notes) -> Result<Vec<f64>> {
         let mut precision = PrecisionCheck::default();
         for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
             let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
@@ -90,7 +90,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         if precision.move_origins(&mut origins, options) {
             origins.resize(self.columns, 0.0);
         } else {
-            precision.finish("the sparse matrix", options, |column| column.to_string())?;
+            notes.add_remarks(precision.finish("the sparse matrix", options, |column| column.to_string())?);
         }
         Ok(origins)
     }
@@ -156,11 +156,15 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
 }
 
 impl Reader<'_> {
-    /// Builds a dataset like [`Data::from_csr`], with the options and rules of this reader.
+    /// Builds a dataset like [`Data::from_csr`], with the options and rules of this reader. Also returns its warnings.
     ///
     /// # Errors
     /// Returns the errors of that function.
-    pub fn read_csr<T: Copy + Into<f64>>(self, matrix: Csr<T>, labels: WeightedLabels) -> Result<Data> {
+    pub fn read_csr<T: Copy + Into<f64>>(
+        self,
+        matrix: Csr<T>,
+        labels: WeightedLabels,
+    ) -> Result<(Data, Notes)> {
         let Reader { options, training_data, .. } = self;
         let columns = matrix.columns;
         check_sizes(matrix.rows(), columns, training_data)?;
@@ -173,10 +177,11 @@ impl Reader<'_> {
                 Csr { offsets: &offsets, indices: &indices, values: &values, columns }
             }
         };
+        let mut notes = Notes::default();
         let origins = match training_data {
             Some(training_data) => training_data.names.origins.clone(),
             None if self.legacy_rules => Vec::new(),
-            None => matrix.origins(options)?,
+            None => matrix.origins(options, &mut notes)?,
         };
         let nonzero_origins = SparseOrigins::new(&origins, columns);
         let names = Names { origins, ..Names::default() };
@@ -190,10 +195,10 @@ impl Reader<'_> {
             training_data,
         };
         if nonzero_origins.is_empty() {
-            return matrix.into_data(rows);
+            return Ok((matrix.into_data(rows)?, notes));
         }
         let (offsets, indices, values) = matrix.subtract(&nonzero_origins);
-        Csr { offsets: &offsets, indices: &indices, values: &values, columns }.into_data(rows)
+        Ok((Csr { offsets: &offsets, indices: &indices, values: &values, columns }.into_data(rows)?, notes))
     }
 }
 
@@ -208,7 +213,7 @@ impl Data {
         options: &ReadOptions,
         training_data: Option<&Data>,
     ) -> Result<Data> {
-        Reader { training_data, ..Reader::new(options) }.read_csr(matrix, labels.into())
+        Ok(Reader { training_data, ..Reader::new(options) }.read_csr(matrix, labels.into())?.0)
     }
 
     /// Builds documents from a matrix of word counts, with one row per document and one column per word. See
