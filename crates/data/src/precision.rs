@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     fn a_band_may_span_bins() {
-        let time = |row: u32| if row % 10 == 0 { 0 } else { (1621 << 20) - 20 + row % 40 };
+        let time = |row: u32| if row.is_multiple_of(10) { 0 } else { (1621 << 20) - 20 + row % 40 };
         assert_eq!(origin(time), Some(f64::from((1621 << 20) - 19)));
     }
 
