@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cache, partial
 from math import isclose
 from random import Random
 
@@ -60,12 +60,12 @@ def find_nonlinear_site(model: Model) -> str | None:
     """Returns a site whose weight differs between batches of equal size, although it is divided by no count."""
     batches = _equal_batches(model, min(4, len(model.dataset) // 2))
     losses = [_trace(model, batch) for batch in batches]
-    doubled = _trace(model, batches[0] * 2)
+    trace_doubled = cache(partial(_trace, model, batches[0] * 2))
     for site in sorted(_sites(losses)):
         calls = [_calls(site, [loss]) for loss in losses]
         counts = set(map(len, calls))
         # A loop over the samples has a number of calls that depends on the batch, unlike several sums on one line.
-        if counts not in ({1}, {len(_calls(site, [doubled]))}):
+        if counts != {1} and counts != {len(_calls(site, [trace_doubled()]))}:
             continue
         for terms in zip(*calls, strict=True):
             weights = [term.coefficient for term in terms]
