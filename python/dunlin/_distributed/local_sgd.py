@@ -178,9 +178,9 @@ class LocalSgd:
             self._strategy.update_layout()
         trained = {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
         self._idle.record_training(trained, self._steps)
-        self._trained_at |= {model_id: self._steps for slot in trained for model_id in slot.models}
         for slot in trained:
             for model_id in slot.models:
+                self._trained_at[model_id] = self._steps
                 self._trained_sizes[model_id][id(slot.parameter)] = slot.parameter.numel()
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
