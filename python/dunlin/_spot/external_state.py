@@ -13,13 +13,14 @@ from functools import cache, partial
 from itertools import islice
 from operator import is_
 from pathlib import Path
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 from torch import nn
 
 from . import watchers
+from .mentions import mentioned_names
 from .module_state import MODULE_INTERNALS, is_small_constant
 from .references import (
     NAMESPACES,
@@ -186,15 +187,3 @@ def _is_installed(package: str) -> bool:
     return package != "__main__" and (
         path is None or not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
     )
-
-
-def mentioned_names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))
-
-
-def mentioned_strings(constant: object) -> set[str]:
-    """Returns the string literals and the keywords of calls in code objects."""
-    parts = constant.co_consts if isinstance(constant, CodeType) else constant
-    if isinstance(parts, tuple):
-        return set[str]().union(*map(mentioned_strings, parts))
-    return {constant} if isinstance(constant, str) else set()

@@ -7,12 +7,13 @@ from copy import copy
 from functools import partial
 from inspect import getattr_static
 from itertools import product
-from types import FunctionType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 from torch.optim import Optimizer
 
-from .external_state import ExternalState, mentioned_names, mentioned_strings, preserved
+from .external_state import ExternalState, preserved
+from .mentions import method_mentions
 from .optimizer_summaries import summarize
 from .reachable_state import changed_paths
 
@@ -71,17 +72,10 @@ def _scheduler_settings(scheduler: Any) -> object:
     These are the ones that `step`, or a function that it calls, mentions. Others may be for logging. The same goes for
     the string keys of a dictionary, such as a configuration.
     """
-    names, classes = {"step"}, list(map(vars, type(scheduler).__mro__))
-    pending, seen = [scope.get("step") for scope in classes], set[FunctionType]()
-    for member in pending:
-        function = member.fget if isinstance(member, property) else member
-        if isinstance(function, FunctionType) and function not in seen:
-            seen.add(function)
-            names |= (mentioned := mentioned_names(function.__code__))
-            pending += [scope.get(name) for scope in [function.__globals__, *classes] for name in mentioned]
-            pending.append(vars(function).get("__wrapped__"))
-    names -= {"_last_lr"}  # `get_last_lr` returns this list to the script, and a step replaces it
-    keys = names | mentioned_strings(tuple(function.__code__ for function in seen))
+    mentions = method_mentions(type(scheduler).__mro__, ["step"])
+    # `get_last_lr` returns the list `_last_lr` to the script, and a step replaces it.
+    names = mentions.names - {"_last_lr"} | {"step"}
+    keys = names | mentions.strings
 
     def describe(value: object) -> object:
         if isinstance(value, Mapping):

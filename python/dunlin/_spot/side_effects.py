@@ -5,7 +5,6 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from inspect import isfunction, unwrap
 from typing import Any, cast
 
 import torch
@@ -14,8 +13,8 @@ from torch.optim import Optimizer
 
 from .buffers import buffers_of
 from .dataset_digest import scan
-from .external_state import mentioned_names, mentioned_strings
 from .fingerprint import Fingerprint, probe_behavior
+from .mentions import Mentions, method_mentions
 from .model import Model
 from .optimizer_summaries import changed_entries, state_summaries, summarize
 from .optimizers import changed_names, plain_values, schedule_parts
@@ -109,10 +108,11 @@ class SideEffectGuard:
         has_state = cast(StepHooks, self._step_hooks).has_state
         members, settings, state = _members(optimizer), _settings(optimizer), state_summaries(optimizer, has_state)
         kind: type = type(optimizer)
-        used, keys = _names_in_step(kind)
+        names, keys = _step_mentions(kind)
         attributes = plain_values(vars(optimizer)) if is_from_script(kind) else {}
         if is_hook:  # it may be a method of the optimizer that has its own attributes
-            attributes = {name: attributes[name] for name in used & attributes.keys()}
+            used = names | keys  # `getattr` takes a string
+            attributes = {name: value for name, value in attributes.items() if name in used}
         yield
         if _members(optimizer) != members:
             raise ValueError(
@@ -200,17 +200,9 @@ def _tensor_summaries(model: Model) -> dict[str, Any]:
 
 
 @cache
-def _names_in_step(kind: type) -> tuple[set[str], set[str]]:
-    """Returns the attributes and the strings that the script's `step` mentions, also in the methods that it calls."""
-    names, strings, pending = set[str](), set[str](), ["step"]
-    for name in pending:
-        members = (vars(base).get(name) for base in kind.__mro__ if is_from_script(base))
-        for method in (unwrap(getattr(member, "fget", member)) for member in members if member is not None):
-            if isfunction(method) and is_from_script(method):
-                pending += (mentioned := mentioned_names(method.__code__)) - names
-                names |= mentioned
-                strings |= mentioned_strings(method.__code__)
-    return names | strings, strings  # `getattr` takes a string
+def _step_mentions(kind: type) -> Mentions:
+    """Returns what the script's part of an optimizer's `step` mentions."""
+    return method_mentions(filter(is_from_script, kind.__mro__), ["step"], is_from_script)
 
 
 def _members(optimizer: Optimizer) -> list[list[int]]:

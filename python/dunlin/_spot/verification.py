@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from inspect import isfunction, unwrap
 from itertools import accumulate, cycle, islice, pairwise
 from math import hypot, isfinite, sqrt
 from typing import Any, cast
@@ -32,11 +31,11 @@ from . import fused_adam
 from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
 from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
-from .external_state import mentioned_strings
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
 from .loss_terms import Term
+from .mentions import method_mentions
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, map_tensors, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
@@ -704,8 +703,7 @@ def _recording_entries(model: Model, optimizer: Optimizer) -> Iterator[None]:
     initial = state_summaries(optimizer)
     # The script may have added initial entries too, so only those count that the optimizer's methods mention.
     classes = [kind for kind in type(optimizer).__mro__ if kind is not Optimizer]
-    methods = [unwrap(it) for kind in classes for it in vars(kind).values() if isfunction(it)]
-    mentioned = mentioned_strings(tuple(method.__code__ for method in methods if isfunction(method)))
+    mentioned = method_mentions(classes, {name for kind in classes for name in vars(kind)}).strings
     model.optimizer_entries.update(name for name, _ in initial.values() if name in mentioned)
     yield
     model.optimizer_entries.update(filter(None, changed_entries(initial, state_summaries(optimizer)).values()))
