@@ -57,7 +57,7 @@ class LocalSgd:
         self._trained_sizes = defaultdict[int, dict[int, int]](dict)
         #: For each module with nearly all trained weights of a model, the steps before its latest calls of `eval()`.
         self._evaluated_at = WeakKeyDictionary[nn.Module, list[int]]()
-        #: The optimizer steps after which such a call last requested no average.
+        #: The optimizer steps after which such a call left the replicas different, until the model's own `eval()`.
         self._skipped_at: int | None = None
         self._idle = IdleParameters(interval)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
@@ -256,7 +256,7 @@ class LocalSgd:
                 f"the script {self._local_read[1]} before the last average of the replicas, so the result has only the "
                 f"values of rank {self._job.group.rank}. To use the averaged model, first call model.eval()",
             )
-        elif self._skipped_at == self._steps != self._identical_at and self._model_steps % self._interval:
+        elif self._skipped_at == self._steps and self._model_steps % self._interval:
             self._job.group.warn_once(
                 "skipped",
                 "the last eval() of a module inside the model averaged nothing, because the script calls it every few "
@@ -277,12 +277,13 @@ class LocalSgd:
         """Return whether `eval()` on `module` starts an evaluation of a model, and record the call."""
         model = self._replica.models[model_id]
         if module is model:
+            self._skipped_at = None
             return True
         if self._is_in_pass.get(model) or not self._is_core(module, model_id):
             return False
         calls = self._evaluated_at[module] = sorted({*self._evaluated_at.get(module, ()), self._steps})[-3:]
         is_routine = len(calls) == 3 and self._steps - calls[0] <= _ROUTINE_STEPS
-        if is_routine:
+        if is_routine and self._identical_at != self._steps:
             self._skipped_at = self._steps
         return not is_routine
 

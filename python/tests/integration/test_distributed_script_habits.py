@@ -88,6 +88,24 @@ def test_a_core_that_is_evaluated_in_every_step_is_not_averaged_in_every_step(tr
     assert launch(in_group, Settings("local:4"), evaluate_the_core_in_every_step, trains_in_that_mode) == [True] * 2
 
 
+def warnings_after_evaluating_the_core_in_every_step(ending):
+    model = DistributedDataParallel(nn.Sequential(network := mlp()))
+    optimizer = sgd(model)
+    for step in range(3):
+        train(model.train(), optimizer, [batch(step)])
+        network.eval()
+    getattr(model, ending)()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dist.destroy_process_group()
+    return sum("averaged nothing" in str(warning.message) for warning in caught)
+
+
+def test_a_last_evaluation_of_the_local_core_gives_a_warning_even_if_the_average_is_saved():
+    scripts = (partial(warnings_after_evaluating_the_core_in_every_step, it) for it in ("train", "state_dict", "eval"))
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [[1, 1, 0]] * 2
+
+
 def evaluate_a_core_after_each_epoch(habit):
     wrapper = nn.Sequential(network := mlp())
     wrapper.forward = lambda inputs: network(inputs) * wrapper.scale
