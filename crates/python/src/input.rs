@@ -97,6 +97,11 @@ pub(crate) struct Dataset {
 }
 
 impl Dataset {
+    /// Creates a dataset whose warnings start with the `name` of its source.
+    fn new(data: Data, schema: Schema, name: &str, warnings: &[String]) -> Dataset {
+        Dataset { data, schema, warnings: warnings.iter().map(|text| format!("{name}: {text}")).collect() }
+    }
+
     /// Passes each warning of the reader to the Python function `warn`.
     pub(crate) fn emit_warnings(self, warn: &Bound<PyAny>) -> PyResult<Dataset> {
         for message in &self.warnings {
@@ -116,9 +121,7 @@ pub(crate) fn read(
     match &input.0 {
         Input::Files(files) => {
             let loaded = py.detach(|| purpose.reader(options).read(files)).map_err(to_py_err)?;
-            let name = files.replace('\n', ", ");
-            let warnings = loaded.notes.warnings().iter().map(|text| format!("{name}: {text}")).collect();
-            Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
+            Ok(Dataset::new(loaded.data, loaded.schema, &files.replace('\n', ", "), &loaded.notes.warnings()))
         }
         Input::Table(table) => read_table(py, table, options, purpose),
         Input::Arrays(arrays) => {
@@ -137,8 +140,7 @@ pub(crate) fn read(
                 let roles = [KeyRole::User, KeyRole::Item].into_iter().zip(*has_strings);
                 roles.filter(|(_, is_text)| *is_text).for_each(|(role, _)| schema.declare_text(role));
             }
-            let warnings = notes.warnings().iter().map(|text| format!("X: {text}")).collect();
-            Ok(Dataset { data: data.map_err(to_py_err)?, schema, warnings })
+            Ok(Dataset::new(data.map_err(to_py_err)?, schema, "X", &notes.warnings()))
         }
     }
 }
@@ -186,8 +188,7 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
         }
         _ => {}
     }
-    let warnings = warnings.iter().map(|text| format!("{name}: {text}")).collect();
-    Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
+    Ok(Dataset::new(loaded.data, loaded.schema, name, &warnings))
 }
 
 /// Partitions numeric arrays into blocks.
