@@ -88,8 +88,7 @@ impl StreamedRecommender<'_> {
         let max_block_bytes = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
         let ratings: usize = (0..seen.len()).map(|block| seen.rows(block)).sum();
         let bytes_per_user = ratings * size_of::<u32>() / self.predictor.model().card.shape.rows.max(1);
-        let batch_bytes =
-            users.len().min(ranking::users_per_batch(n.min(self.items.shape().0))) * bytes_per_user;
+        let batch_bytes = self.batch_size(users.len(), n) * bytes_per_user;
         self.rank_in_batches(users.len(), n, 2 * max_block_bytes + batch_bytes, &load, visit)
     }
 
@@ -116,6 +115,11 @@ impl StreamedRecommender<'_> {
         self.rank_in_batches(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
     }
 
+    /// Returns how many of `count` users are ranked together, for lists of `n` items.
+    fn batch_size(&self, count: usize, n: usize) -> usize {
+        count.clamp(1, ranking::users_per_batch(n.min(self.items.shape().0)))
+    }
+
     /// Ranks the items for `count` users in parallel batches. `load` needs `load_bytes` of memory.
     fn rank_in_batches(
         &self,
@@ -126,8 +130,8 @@ impl StreamedRecommender<'_> {
         visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let n = n.min(self.items.shape().0);
-        let batch_size = ranking::users_per_batch(n);
-        let queue_bytes = MAX_QUEUED_BATCHES * batch_size.min(count) * n * size_of::<ScoredItem>();
+        let batch_size = self.batch_size(count, n);
+        let queue_bytes = MAX_QUEUED_BATCHES * batch_size * n * size_of::<ScoredItem>();
         let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
         let (bytes, item_count) = (working_bytes + queue_bytes + load_bytes, self.items.shape().0);
         let (threads, tiers) =
