@@ -242,6 +242,7 @@ pub(crate) struct PrecisionCheck {
     rows: u64,
     /// The columns whose values are all in a band, in ascending order. Most columns leave this list in the first two rows.
     bands: Vec<(u32, Summary)>,
+    /// These include the values in `bands`, because a band cannot be divided into bins when its first outlier arrives.
     histograms: Histograms,
 }
 
