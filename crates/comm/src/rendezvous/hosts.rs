@@ -214,6 +214,11 @@ impl Hosts {
         self.state().lock().generation
     }
 
+    /// Returns the address of `rank` in the last generation, unless a recovery has already excluded it.
+    pub fn address_of(&self, rank: usize) -> Option<String> {
+        self.state().lock().address_of(rank).map(String::from)
+    }
+
     /// Prepares a recovery whose rendezvous does not wait for `ranks` of the last generation. They may join again.
     pub fn prepare_recovery_without(&self, ranks: impl IntoIterator<Item = usize>) {
         let mut state = self.state().lock();

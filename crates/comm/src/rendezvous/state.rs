@@ -128,6 +128,10 @@ impl NodeState {
         self.nodes = welcome.nodes.iter().copied().zip(welcome.addresses.clone()).map(Some).collect();
     }
 
+    pub(crate) fn address_of(&self, rank: usize) -> Option<&str> {
+        self.nodes.get(rank)?.as_ref().map(|(_, address)| address.as_str())
+    }
+
     /// Excludes `rank` of the last generation from the members that the next rendezvous waits for.
     pub(crate) fn fail(&mut self, rank: usize) {
         self.nodes.get_mut(rank).and_then(Option::take);
