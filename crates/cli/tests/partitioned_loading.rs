@@ -2,8 +2,10 @@
 //! that of one worker.
 
 use crate::common::retry::{missed_if, retry_if_missed};
-use crate::common::{RunningProcess, TestDir, addresses, assert_contains};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
+
+const TRAIN: &str = "train logistic --train data --categorical shop,city --epochs 1 --out run";
 
 /// Returns a table with numeric and categorical columns, of about 40 bytes per row.
 fn table(seed: u64, rows: usize) -> String {
@@ -105,6 +107,50 @@ fn hosts_may_hold_different_parts() {
     assert_contains(&ranks[0].err, "data has no files on rank 0; the dataset consists of the 5 files");
     single_host.run_line(line).assert_exit(0);
     assert!(hosts[0].model("run") == single_host.model("run"));
+}
+
+#[test]
+fn a_file_that_no_host_has_is_named() {
+    let line = "train logistic --train data/part-0.csv --train data/part-1.csv --train data/part-9.csv";
+    for rank in start(&[host(&[0], 500), host(&[1], 500)], line) {
+        rank.wait().assert_exit(2).assert_error(&["data/part-9.csv: no host has such a file"]);
+    }
+}
+
+/// Starts an elastic run on three hosts, of which the second fails before the files are listed. Returns the leader's output.
+fn fail_before_listing(parts: [&[u64]; 3]) -> ProcessOutput {
+    let (hosts, address) = (parts.map(|parts| host(parts, 500)), addresses(1).remove(0));
+    let line = format!("{TRAIN} --cluster join:{address} --workers 3 --heartbeat-timeout 3");
+    let mut leader = hosts[0].start_with_timeouts(&line, "rendezvous_log_delay=0.01");
+    leader.wait_for_stderr("1 of 3 ranks connected");
+    let failing = hosts[1].start_line(&line);
+    leader.wait_for_stderr("2 of 3 ranks connected");
+    failing.signal(Signal::STOP);
+    let _survivor = hosts[2].start_line(&line);
+    leader.wait()
+}
+
+#[test]
+fn a_host_that_fails_before_it_lists_its_parts_stops_the_run() {
+    fail_before_listing([&[0], &[1], &[2]])
+        .assert_exit(2)
+        .assert_error(&["the 2 files in data on the others may be"]);
+    let leader = fail_before_listing([&[0, 1]; 3]).assert_exit(0);
+    assert_contains(&leader.err, "warning: a host failed before it had listed its files");
+    assert_contains(&leader.err, "; its address was 127.0.0.1:");
+    assert!(!leader.err.contains("new leader"), "{}", leader.err);
+}
+
+#[test]
+fn starting_without_some_hosts_gives_a_warning_if_the_others_hold_different_parts() {
+    for (parts, has_warning) in [([&[0][..], &[1]], true), ([&[0, 1], &[1]], false)] {
+        let (hosts, address) = (parts.map(|parts| host(parts, 500)), addresses(1).remove(0));
+        let line = format!("{TRAIN} --cluster join:{address} --workers 3 --min-workers 2");
+        let mut leader = hosts[0].start_with_timeouts(&line, "rendezvous_log_delay=0.01,settle=0.5");
+        leader.wait_for_stderr("1 of 3 ranks connected");
+        let _worker = hosts[1].start_line(&line);
+        assert_eq!(leader.wait().assert_exit(0).err.contains("only 2 of 3 ranks have joined"), has_warning);
+    }
 }
 
 #[test]

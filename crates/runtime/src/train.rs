@@ -295,6 +295,9 @@ impl TrainJob {
             (true, _) => {
                 Some(format!("the run in {out} has no checkpoint, so training restarts from scratch"))
             }
+            (false, true) if !self.validation.as_ref().is_some_and(|validation| validation.has_failover) => {
+                None
+            }
             (false, true) => Some(format!(
                 "the new leader finds no run in {out}, so training restarts from scratch; to keep the progress of a \
                  failed leader, put --out on a shared file system or in a bucket"

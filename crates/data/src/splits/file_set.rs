@@ -7,7 +7,7 @@
 use crate::collective::Group;
 use crate::container::is_columnar;
 use crate::location::{is_remote, is_stdin_or_builtin};
-use crate::messages::join_truncated;
+use crate::messages::{count_with_noun, join_truncated};
 use crate::multi_file;
 use crate::storage::{self, CopyTime, Metadata, table_formats};
 use dunlin_error::{Error, Result};
@@ -166,8 +166,8 @@ impl FileSet {
     /// handles it or reports the problem.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] with the files of the `manifest` that no rank has, or an error if a rank fails or
-    /// cannot list an object store.
+    /// Returns [`Error::Data`] with the files that no rank has, if they are in the `manifest` or rank 0 lacks others too.
+    /// Also returns an error if a rank fails or cannot list an object store.
     pub fn list(source: &str, manifest: Option<&Manifest>, group: Group) -> Result<Option<FileSet>> {
         let mut local = match manifest.is_none() && source.lines().any(is_remote) {
             true => group.share_error(try_list_local(source))?,
@@ -258,9 +258,16 @@ impl FileSet {
             table_warning: manifest.map_or_else(OnceLock::new, |_| OnceLock::from(None)),
         };
         set.check_object_versions(manifest)?;
-        match manifest {
-            Some(manifest) => set.check_has_all(manifest).map(|()| Some(set)),
-            None => Ok((!set.files.is_empty() && found_lines.len() == source.lines().count()).then_some(set)),
+        if let Some(manifest) = manifest {
+            return set.check_has_all(manifest).map(|()| Some(set));
+        }
+        match source.lines().enumerate().find(|(line, _)| !found_lines.contains(line)) {
+            // The regular reader would blame the first file that rank 0 lacks.
+            Some((_, pattern)) if set.is_spread_across_hosts() => {
+                Err(Error::Data(format!("{pattern}: no host has such a file, or it is empty")))
+            }
+            Some(_) => Ok(None),
+            None => Ok((!set.files.is_empty()).then_some(set)),
         }
     }
 
@@ -335,6 +342,22 @@ impl FileSet {
     /// Returns whether rank 0 lacks any of the files.
     pub fn is_spread_across_hosts(&self) -> bool {
         self.files.iter().any(|file| file.host_indices[0] != 0)
+    }
+
+    /// Returns whether no host has all of the files.
+    pub fn has_no_complete_host(&self) -> bool {
+        (0..self.hosts.len()).all(|host| self.files.iter().any(|file| !file.host_indices.contains(&host)))
+    }
+
+    /// Returns whether the source includes a local directory or pattern, which could select other files on another host.
+    pub fn depends_on_hosts(&self) -> bool {
+        let lines: HashSet<&str> = self.source.lines().collect();
+        self.files.iter().any(|file| file.object_version.is_none() && !lines.contains(file.name.as_str()))
+    }
+
+    /// Describes the files, for a message.
+    pub fn describe(&self) -> String {
+        format!("{} in {}", count_with_noun(self.files.len() as u64, "file"), self.source.replace('\n', ", "))
     }
 
     /// Returns a warning if the hosts hold different parts and some hold none, as after a failure to mount a disk.

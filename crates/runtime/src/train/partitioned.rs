@@ -78,7 +78,7 @@ pub(super) fn load(
     })?;
     let (mode, files) = match agreed_mode {
         Some(mode) => (mode, None),
-        None => with_group(comm, run, |group| choose_mode(run, group))?,
+        None => with_group(comm, run, |group| choose_mode(loader, validation, group))?,
     };
     control.validation().loading_mode = Some(mode.clone());
     let LoadingMode::Partitioned(manifests) = mode else { return Ok(None) };
@@ -106,14 +106,27 @@ pub(super) fn load(
 }
 
 /// Decides how a new run loads its data, and returns its files if that is in parts.
-fn choose_mode(run: &Run, group: Group) -> Result<(LoadingMode, Option<InputFiles>)> {
-    match InputFiles::list(run, None, group)? {
+fn choose_mode(
+    Loader { run, resumed, .. }: Loader,
+    validation: Option<&Validation>,
+    group: Group,
+) -> Result<(LoadingMode, Option<InputFiles>)> {
+    let warn = |warning: String| {
+        if group.rank() == 0 {
+            log_line(&format!("dunlin: warning: {warning}"));
+        }
+    };
+    let files = InputFiles::list(run, None, group)?;
+    // The fingerprint of a resumed run shows whether its data is complete.
+    if let Some(validation) = validation.filter(|_| resumed.is_none_or(str::is_empty)) {
+        for set in files.iter().flat_map(InputFiles::sets) {
+            validation.check_absent_hosts(set, group.size())?.into_iter().for_each(warn);
+        }
+    }
+    match files {
         Some(files) if files.should_split(run, group)? => {
             files.sets().try_for_each(|set| set.check_tables(group).map(drop))?;
-            for warning in files.sets().filter(|_| group.rank() == 0).filter_map(FileSet::empty_host_warning)
-            {
-                log_line(&format!("dunlin: warning: {warning}"));
-            }
+            files.sets().filter_map(FileSet::empty_host_warning).for_each(warn);
             let manifests =
                 Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
             Ok((LoadingMode::Partitioned(manifests), Some(files)))

@@ -15,7 +15,7 @@ use crate::admission::AdmissionController;
 use crate::console::log_line;
 use crate::control::SUPERVISED_VARIABLE;
 use dunlin::comm::session::{Interruption, Workload};
-use dunlin::comm::{self, Cluster, RankFailure};
+use dunlin::comm::{self, Cluster, Hosts, RankFailure};
 use dunlin::run::Run;
 use dunlin::run::event::Outcome;
 use dunlin::train::{INTERRUPTED, has_training_started};
@@ -32,8 +32,8 @@ const MAX_DEPOSITIONS: usize = 2;
 pub(super) struct TrainingRun {
     run: Run,
     job: TrainJob,
-    is_multi_host: bool,
-    has_failover: bool,
+    /// The cluster, if its processes were started separately.
+    hosts: Option<Hosts>,
     /// The election term of the last attempt, and how often its leader has been deposed in that term.
     depositions: (u64, usize),
 }
@@ -81,7 +81,7 @@ impl Workload<Cluster> for TrainingRun {
         if !matches!(interruption, Interruption::WorkerRejected(_)) {
             self.run.resume = self.run.checkpoint_dir().is_some();
         }
-        self.job.validation.iter_mut().for_each(|validation| validation.restart(&self.run));
+        self.job.validation.iter_mut().for_each(|validation| validation.restart(&self.run, is_failure));
         // A recorded fingerprint never changes.
         if self.job.resumed_fingerprint.as_ref().is_none_or(String::is_empty) {
             self.job.resumed_fingerprint =
@@ -94,14 +94,8 @@ impl Workload<Cluster> for TrainingRun {
 
 impl TrainingRun {
     pub(super) fn new(run: Run, job: TrainJob, cluster: &Cluster) -> TrainingRun {
-        let has_failover = matches!(cluster, Cluster::Hosts(hosts) if hosts.has_failover());
-        TrainingRun {
-            run,
-            job,
-            is_multi_host: matches!(cluster, Cluster::Hosts(_)),
-            has_failover,
-            depositions: (0, 0),
-        }
+        let hosts = if let Cluster::Hosts(hosts) = cluster { Some(hosts.clone()) } else { None };
+        TrainingRun { run, job, hosts, depositions: (0, 0) }
     }
 
     fn last_checkpoint(&self) -> Option<String> {
@@ -119,7 +113,7 @@ impl TrainingRun {
             Interruption::WorkerRejected(failure) => {
                 return format!("warning: {}; continuing without that worker", failure.cause);
             }
-            Interruption::LeaderFailed(failure) if !self.has_failover => {
+            Interruption::LeaderFailed(failure) if !self.hosts.as_ref().is_some_and(Hosts::has_failover) => {
                 return format!("lost contact with rank 0 ({}); reconnecting", failure.cause);
             }
             Interruption::WorkerFailed(failure) | Interruption::LeaderFailed(failure) => failure,
@@ -129,9 +123,9 @@ impl TrainingRun {
             }
         };
         let workers =
-            if self.is_multi_host { "with the surviving workers" } else { "with a replacement process" };
+            if self.hosts.is_some() { "with the surviving workers" } else { "with a replacement process" };
         // The leader may have another directory, or may still be committing a checkpoint.
-        let is_leader = !self.is_multi_host || lock(&self.job.run_writer).is_some();
+        let is_leader = self.hosts.is_none() || lock(&self.job.run_writer).is_some();
         let starting_point = match self.run.checkpoint_dir().map(checkpoint::try_last) {
             _ if self.recovered_clock().is_some() => "from the current state".into(),
             Some(Ok(Some(name))) => format!("from checkpoint {name}"),
@@ -139,7 +133,10 @@ impl TrainingRun {
             Some(_) => "from the leader's latest checkpoint, if it has one".into(),
             None => "from the start".into(),
         };
-        format!("{failure}; recovering {workers}, {starting_point}")
+        // Ranks are renumbered at each restart, so the number alone does not identify a host.
+        let address = self.hosts.as_ref().and_then(|hosts| hosts.address_of(failure.rank));
+        let address = address.map(|address| format!("; its address was {address}")).unwrap_or_default();
+        format!("{failure}{address}; recovering {workers}, {starting_point}")
     }
 
     /// Records how the session ended, and returns this process's outcome if it has one.
@@ -189,7 +186,7 @@ impl TrainingRun {
                     hint.unwrap_or_default()
                 ))
             }
-            comm::Error::Lost(failure) if failure.rank == 0 && self.is_multi_host && !is_supervised => {
+            comm::Error::Lost(failure) if failure.rank == 0 && self.hosts.is_some() && !is_supervised => {
                 let cause =
                     format!("{}; to resume, run the same command with --resume on all hosts", failure.cause);
                 comm::Error::Lost(RankFailure { cause, ..failure }).into()

@@ -11,6 +11,7 @@ use crate::control::RunControl;
 use crate::loading::Manifests;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::{self, Buffer, Cluster, Comm, Hosts, Message, RankFailure, failure_detector};
+use dunlin::data::distributed::FileSet;
 use dunlin::loading::with_group;
 use dunlin::run::Run;
 use dunlin::train::Source;
@@ -27,7 +28,11 @@ pub(super) struct Validation {
     /// Whether training has started, so the dataset is final.
     has_started: bool,
     /// Whether any worker can become the leader.
-    has_failover: bool,
+    pub(super) has_failover: bool,
+    /// The maximum number of ranks.
+    max_ranks: usize,
+    /// Whether a rank has failed.
+    has_lost_rank: bool,
     #[serde(skip, default = "RunControl::current")]
     control: Arc<RunControl>,
 }
@@ -43,14 +48,41 @@ impl Validation {
             can_shrink: *recovers && min_ranks.is_some_and(|min_ranks| min_ranks < hosts.size()),
             has_started: run.resume && run.checkpoint_dir().is_some_and(checkpoint::any),
             has_failover: hosts.has_failover(),
+            max_ranks: hosts.size(),
+            has_lost_rank: false,
             control: control.clone(),
         })
     }
 
     /// Updates the policy when an elastic run repeats its rendezvous.
-    pub(super) fn restart(&mut self, run: &Run) {
+    pub(super) fn restart(&mut self, run: &Run, is_failure: bool) {
         self.can_shrink = true;
         self.has_started |= run.resume;
+        self.has_lost_rank |= is_failure;
+    }
+
+    /// Checks the first listing of a dataset's `files`, in which `ranks` ranks took part. Returns a warning if an absent
+    /// host may hold further parts, and an error if one that has failed probably does.
+    pub(super) fn check_absent_hosts(&self, files: &FileSet, ranks: usize) -> Result<Option<String>> {
+        if !files.depends_on_hosts() {
+            return Ok(None);
+        }
+        let found = files.describe();
+        match (self.has_lost_rank, files.has_no_complete_host()) {
+            (true, true) => Err(Error::Data(format!(
+                "the hosts hold different parts of the data, and one failed before it had listed its own, so the {found} on \
+                 the others may be incomplete; start the run again on all hosts"
+            ))),
+            (true, false) => Ok(Some(format!(
+                "a host failed before it had listed its files, so the dataset consists of the {found} on the others"
+            ))),
+            (false, true) if ranks < self.max_ranks => Ok(Some(format!(
+                "the hosts hold different parts of the data, and only {ranks} of {} ranks have joined, so the dataset \
+                 consists of their {found}; to wait for all hosts that have parts, raise --min-workers",
+                self.max_ranks
+            ))),
+            (false, _) => Ok(None),
+        }
     }
 
     /// Compares this worker's flags and files with those of the leader's `run`.
