@@ -10,6 +10,7 @@ use crate::protocol::{Envelope, Machine, PipelineMessage, StepTag};
 use crate::serialized_layer::SerializedLayer;
 use crate::tensor_model::{HostModel, TensorModel};
 use crate::worker::{Body, DownloadRequest, StopReason, Transfer, Worker};
+use dunlin_comm::rendezvous::hosts::is_loopback_literal;
 use dunlin_comm::session::{Interruption, Session, Workload};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
@@ -154,6 +155,8 @@ impl WorkerDriver<'_> {
             }
             let listen_address = endpoint.name().split('/').next().unwrap_or_default();
             if disconnected_for > LOG_AFTER && !std::mem::replace(&mut self.has_logged, true) {
+                // A leader on this host refuses connections until it has checked the model, which is no failure.
+                let last_error = if is_loopback_literal(&worker.leader) { "" } else { last_error };
                 let text = format!(
                     "waiting up to {} s for the leader at {}{last_error}",
                     hosts.patience.as_secs(),
