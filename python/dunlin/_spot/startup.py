@@ -183,9 +183,10 @@ def _check_split(model: Model, objective: nn.Module, stages: int | None, is_dist
         warnings.warn(f"{name} is in evaluation mode, so dropout is off; call model.train() first", stacklevel=4)
     reason = f", because {model.split_obstacle}" if model.split_obstacle else ""
     exceeds_layers = stages is not None and stages > len(model)
-    if exceeds_layers or (reason and is_distributed and stages != 1):
+    if exceeds_layers or (reason and is_distributed and stages is None):
         limit = "is not split and trains data-parallel" if len(model) == 1 else f"has at most {len(model)} stages"
-        warnings.warn(f"{name} {limit}{reason}", stacklevel=4)
+        effect = f"; stages={stages} is reduced to {len(model)}" if exceeds_layers else ""
+        warnings.warn(f"{name} {limit}{reason}{effect}", stacklevel=4)
     return len(model) if exceeds_layers else stages
 
 

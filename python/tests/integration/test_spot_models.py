@@ -65,7 +65,7 @@ def test_dynamic_rope_depends_only_on_the_current_micro_batch():
 
 def test_only_the_cuts_that_no_tensor_bypasses_are_kept():
     task = TASKS["t5"](0.0)
-    with pytest.warns(UserWarning, match="at most 5 stages, because a tensor of shape .* bypasses"):
+    with pytest.warns(UserWarning, match="at most 5 stages, because a tensor .* bypasses.*stages=6 is reduced to 5"):
         task.train(stages=6, micro_batches=1, steps=1)
 
 
