@@ -106,6 +106,8 @@ class Model:
         #: The names in `optimizer.state[parameter]` that belong to the optimizer and not to the script. The startup
         #: checks and the leader's updates add to them.
         self.optimizer_entries: set[str] = set()
+        #: The names of the `OptimizerVariables` that the startup checks have found.
+        self.optimizer_variables: set[str] = set()
         #: If set, all micro-batches of step 0 use the random streams of this step and lane.
         self.shared_streams: tuple[int, int] | None = None
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.

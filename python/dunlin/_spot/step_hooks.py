@@ -117,6 +117,8 @@ class StepHooks:
         self._parts: list[Optimizer] = []
         #: What the steps of each of them have changed outside its `state`.
         self._variables: list[OptimizerVariables] = []
+        #: The names of those variables that the script cannot see, and has been warned about.
+        self._stale_variables: set[str] = set()
         #: The script's entries for tensors that no layer's optimizer has, such as frozen parameters.
         self._unsaved: dict[Tensor, Any] = {}
         self._guard = make_guard(self)
@@ -204,16 +206,28 @@ class StepHooks:
             self._keep_entries(dict(whole.state))  # `load_state_dict` replaces the dictionary
 
     def _shared_variables(self) -> list[dict[str, Any]]:
-        """Returns the `OptimizerVariables.values` on which all layers agree, such as a step count."""
+        """Returns the `OptimizerVariables.values` on which all layers agree, such as a step count. Warns about others."""
         if self._whole is not self._given:  # a factory may give each layer other groups
             return []
+        if not self._parts:
+            self._warn_about_initial_values(self._model.optimizer_variables, "the leader has no copy of the model")
         layers = [variables.values(part) for part, variables in zip(self._parts, self._variables, strict=True)]
         shared = []
         for values in zip(*layers, strict=True):
             merged = {name: value for layer in values for name, value in layer.items()}
             differing = {name for layer in values for name in changed_names(merged, layer)}
+            self._warn_about_initial_values(differing, "each layer has its own value")
             shared.append({name: value for name, value in merged.items() if name not in differing})
         return shared
+
+    def _warn_about_initial_values(self, names: set[str], reason: str) -> None:
+        if new := sorted(names - self._stale_variables):
+            self._stale_variables.update(new)
+            warnings.warn(
+                f"callbacks and step hooks do not see the current value of the optimizer's {', '.join(map(repr, new))}, "
+                f"because {reason}",
+                stacklevel=1,
+            )
 
     def _keep_entries(self, state: dict[Any, Any]) -> None:
         """Stores the state in which the script may have added, replaced or removed entries of its own."""

@@ -724,6 +724,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
     """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
     update = partial(_update, model, step, [[scale] for scale in _UPDATE_SCALES])
     expected = update(is_per_layer=False)
+    model.optimizer_variables.update(*expected.variables[0])
     try:
         moved = update(is_per_layer=True, is_moved=True)
     except Exception:

@@ -25,6 +25,7 @@ from dunlin._spot.building import build_model
 from dunlin._spot.paging import is_paged
 from dunlin._spot.placeholders import is_placeholder
 from spot_support import classifier, launch, ledger, run_in_a_bucket
+from test_spot_side_effects import Counting
 from torch import nn
 from torch.utils.data import Subset, TensorDataset
 
@@ -65,7 +66,7 @@ def train(out, stages, steps, *faults):
             with suppress(FileExistsError):
                 (out / f"killed-{step}").touch(exist_ok=False)
                 os.kill(os.getpid(), signal.SIGKILL)
-        if os.environ.get("DUNLIN_SPOT_ROLE") == "lead":
+        if os.environ.get("DUNLIN_SPOT_ROLE") == "lead" and "counter" not in faults:
             assert all(map(is_placeholder, model.parameters()))
         return (2 if is_worker and step > 2 and "other-schedule" in faults else 1) / (1 + step)
 
@@ -82,6 +83,8 @@ def train(out, stages, steps, *faults):
         is_due = progress.validation_loss is not None or "peek" in faults
         seen[progress.step] = [progress.loss, deepcopy(model.state_dict()) if is_due else {}]
 
+    if "counter" in faults:
+        settings |= {"optimizer": Counting(model.parameters()), "callbacks": [record]}
     if {"validate", "peek"} & set(faults):
         settings |= {"validation": Subset(dataset, range(10)), "validate_every": 4, "callbacks": [record]}
     result = spot.train(model, loss, dataset, schedule=schedule, steps=steps, stages=stages, **settings)
@@ -125,6 +128,11 @@ def test_the_leader_transfers_checkpoints_for_workers_without_its_directory(tmp_
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert len(rollbacks(tmp_path)) == 1
     assert sum("training will pause" in event["text"] for event in ledger(tmp_path, "remark")) == 1
+
+
+def test_callbacks_get_a_warning_about_counters_that_only_workers_have(tmp_path):
+    log = launch(__file__, tmp_path, 1, 2, "counter", workers=1).stderr
+    assert log.count("the current value of the optimizer's 'calls', 'count', because the leader has no copy") == 1
 
 
 def test_workers_keep_their_layers_in_a_bucket(tmp_path, monkeypatch, expected):

@@ -191,6 +191,17 @@ def test_a_callback_sees_the_counters_of_the_optimizer():
     assert counts == [(1, 1), (2, 2), (3, 3), (4, 4)]
 
 
+def test_a_statistic_that_differs_between_the_optimizers_of_the_layers_gives_a_warning():
+    class Measuring(Counting):
+        def _update(self, group):
+            self.norm = sum(weight.grad.norm().item() for weight in group["params"])
+            super()._update(group)
+
+    program = classifier(micro_batches=1)
+    with pytest.warns(UserWarning, match="the optimizer's 'norm', because each layer has its own value"):
+        program.train(optimizer=Measuring(program.model.parameters()), callbacks=[lambda _: None])
+
+
 @pytest.mark.parametrize("name", ["count", "decay"])
 def test_a_callback_that_sets_an_entry_which_the_step_reads_is_an_error(name):
     program = classifier(micro_batches=1)
