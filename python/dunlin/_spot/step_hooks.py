@@ -206,7 +206,7 @@ class StepHooks:
             self._keep_entries(dict(whole.state))  # `load_state_dict` replaces the dictionary
 
     def _shared_variables(self) -> list[dict[str, Any]]:
-        """Returns the `OptimizerVariables.values` on which all layers agree, such as a step count. Warns about others."""
+        """Returns the `OptimizerVariables.values` on which all layers agree, and warns about the others."""
         if self._whole is not self._given:  # a factory may give each layer other groups
             return []
         if not self._parts:
@@ -224,8 +224,8 @@ class StepHooks:
         if new := sorted(names - self._stale_variables):
             self._stale_variables.update(new)
             warnings.warn(
-                f"callbacks and step hooks do not see the current value of the optimizer's {', '.join(map(repr, new))}, "
-                f"because {reason}",
+                "callbacks and step hooks do not see the current value of the optimizer's "
+                f"{', '.join(map(repr, new))}, because {reason}",
                 stacklevel=1,
             )
 
