@@ -14,9 +14,10 @@ mod proto;
 mod recommender;
 
 use dunlin::model::SavedModel;
-use dunlin::table::io::write_atomically;
+use dunlin::table::io::cannot_write;
 use dunlin::util::humanize::format_bytes;
 use dunlin::{Error, Result};
+use dunlin_os::fs::OutputFile;
 use graph::Graph;
 use prost::Message;
 use std::path::Path;
@@ -70,7 +71,7 @@ pub fn export(model: &SavedModel, path: &Path) -> Result<()> {
         let size = format_bytes(message.encoded_len() as f64);
         return Err(unsupported(model, &format!("it takes {size}, and an ONNX file is limited to 2 GiB")));
     }
-    write_atomically(path, &message.encode_to_vec())
+    OutputFile::write(path, &message.encode_to_vec()).map_err(cannot_write(path))
 }
 
 fn unsupported(model: &SavedModel, reason: &str) -> Error {

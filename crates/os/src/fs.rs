@@ -2,8 +2,9 @@
 
 use crate::time::{Clock, sleep};
 use rustix::io::Errno;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,13 +18,15 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates a hidden temporary file beside `destination`. There must be only one writer at a time.
+    /// Creates a hidden temporary file beside `destination`. An earlier writer that has not committed yet can no longer do so.
     ///
     /// # Errors
     /// Returns the operating system's error.
     pub fn create(destination: &Path) -> io::Result<AtomicFile> {
         let temporary = AtomicFile::temporary_path(destination);
-        Ok(AtomicFile { file: File::create(&temporary)?, temporary, destination: destination.into() })
+        // A stalled writer may still have the old file open, so it must not be reused.
+        let _ = std::fs::remove_file(&temporary); // If it remains, creating the new one fails.
+        Ok(AtomicFile { file: File::create_new(&temporary)?, temporary, destination: destination.into() })
     }
 
     /// Returns the path under which `destination` is written until it is committed.
@@ -40,17 +43,30 @@ impl AtomicFile {
     /// Syncs the file and durably moves it into place.
     ///
     /// # Errors
-    /// Returns the operating system's error.
+    /// Returns the operating system's error, or an error if another writer has started in the meantime.
     pub fn commit(self) -> io::Result<()> {
         self.file.sync_all()?;
+        if !self.owns_temporary() {
+            return Err(io::Error::other(
+                "another process has written it too, or deleted its temporary file",
+            ));
+        }
         std::fs::rename(&self.temporary, &self.destination)?;
         self.destination.parent().map_or(Ok(()), sync_dir)
+    }
+
+    fn owns_temporary(&self) -> bool {
+        let identity = |metadata: io::Result<Metadata>| metadata.ok().map(|file| (file.dev(), file.ino()));
+        identity(self.temporary.metadata())
+            .is_some_and(|current| Some(current) == identity(self.file.metadata()))
     }
 }
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.temporary); // After a commit, the file no longer exists.
+        if self.owns_temporary() {
+            let _ = std::fs::remove_file(&self.temporary); // The next writer tries again.
+        }
     }
 }
 
@@ -62,6 +78,73 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut output = AtomicFile::create(path)?;
     output.file().write_all(bytes)?;
     output.commit()
+}
+
+/// A file that the user has named as an output. Unlike with an [`AtomicFile`], a symbolic link, a device or a pipe is not replaced.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum OutputFile {
+    /// A regular file, which appears only when it is complete.
+    Atomic(AtomicFile),
+    /// A device, a pipe or an open descriptor such as `/dev/stdout`.
+    Direct(File),
+}
+
+impl OutputFile {
+    /// Opens `path`, or the target of that link, for writing.
+    ///
+    /// # Errors
+    /// Returns the operating system's error.
+    pub fn create(path: &Path) -> io::Result<OutputFile> {
+        match regular_target(path) {
+            Some(target) => AtomicFile::create(&target).map(OutputFile::Atomic),
+            None => File::create(path).map(OutputFile::Direct),
+        }
+    }
+
+    /// Writes `bytes` as the whole output.
+    ///
+    /// # Errors
+    /// Returns the operating system's error.
+    pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let mut output = OutputFile::create(path)?;
+        output.file().write_all(bytes)?;
+        output.commit()
+    }
+
+    /// Returns the file, for writing.
+    pub fn file(&mut self) -> &mut File {
+        match self {
+            OutputFile::Atomic(atomic) => atomic.file(),
+            OutputFile::Direct(file) => file,
+        }
+    }
+
+    /// Completes the output.
+    ///
+    /// # Errors
+    /// Returns the errors of [`AtomicFile::commit`].
+    pub fn commit(self) -> io::Result<()> {
+        if let OutputFile::Atomic(atomic) = self { atomic.commit() } else { Ok(()) }
+    }
+}
+
+/// Follows the links from `path`, and returns their target if it is a regular file or does not exist.
+fn regular_target(path: &Path) -> Option<PathBuf> {
+    const MAX_LINKS: usize = 40; // as in Linux
+    let mut path = path.to_path_buf();
+    for _ in 0..MAX_LINKS {
+        let dir = Path::new(".").join(path.parent()?).canonicalize().ok()?;
+        // The owner of a descriptor would not see a file that replaced its own.
+        if dir.starts_with("/proc") || dir == Path::new("/dev/fd") {
+            return None;
+        }
+        match path.read_link() {
+            Ok(target) => path = dir.join(target),
+            Err(_) => return (path.is_file() || !path.exists()).then_some(path),
+        }
+    }
+    None
 }
 
 /// Syncs a directory, which makes renames within it durable.
@@ -163,6 +246,44 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         write_atomically(&path, b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
+    }
+
+    #[test]
+    fn a_stalled_writer_does_not_disturb_a_later_one() {
+        let dir = TempDir::new("atomic").unwrap();
+        let path = dir.path().join("file");
+        let [mut first, mut second, mut last] = [(); 3].map(|()| AtomicFile::create(&path).unwrap());
+        last.file().write_all(b"last").unwrap();
+        first.file().write_all(b"first").unwrap();
+        assert!(first.commit().unwrap_err().to_string().contains("another process"));
+        last.commit().unwrap();
+        second.file().write_all(b"second").unwrap();
+        assert!(second.commit().is_err());
+        assert_eq!(std::fs::read(&path).unwrap(), b"last");
+    }
+
+    #[test]
+    fn the_target_of_a_link_is_replaced_atomically() {
+        let dir = TempDir::new("output").unwrap();
+        let [link, inner_link, target] = ["link", "inner", "target"].map(|name| dir.path().join(name));
+        std::os::unix::fs::symlink("inner", &link).unwrap();
+        std::os::unix::fs::symlink(&target, &inner_link).unwrap();
+        OutputFile::write(&link, b"old").unwrap();
+        OutputFile::create(&link).unwrap().file().write_all(b"abandoned").unwrap();
+        assert_eq!(std::fs::read(&target).unwrap(), b"old");
+        OutputFile::write(&link, b"new").unwrap();
+        assert_eq!(std::fs::read(&target).unwrap(), b"new");
+        assert!(link.is_symlink() && inner_link.is_symlink());
+    }
+
+    #[test]
+    fn devices_and_descriptors_are_written_directly() {
+        assert!(matches!(OutputFile::create(Path::new("/dev/null")), Ok(OutputFile::Direct(_))));
+        let dir = TempDir::new("output").unwrap();
+        let file = File::create(dir.path().join("file")).unwrap();
+        let descriptor = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
+        OutputFile::write(Path::new(&descriptor), b"text").unwrap();
+        assert_eq!(file.metadata().unwrap().len(), 4);
     }
 
     #[test]

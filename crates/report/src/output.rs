@@ -4,7 +4,7 @@ use crate::format::plural;
 use arrow_array::{ArrayRef, RecordBatch};
 use dunlin::data::{check_overwrite, is_altered_in_table, table_cell};
 use dunlin::{Error, Result};
-use dunlin_os::fs::AtomicFile;
+use dunlin_os::fs::OutputFile;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
@@ -76,11 +76,7 @@ impl Output<'_> {
             false => Output::text(file, if has_extension(path, "csv") { b',' } else { b'\t' }, context)
                 .finish(write),
         };
-        // Write directly to a device, a pipe or a symbolic link, because an atomic rename would replace it.
-        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return write(&mut File::create(path).map_err(Error::io(context))?);
-        }
-        let mut file = AtomicFile::create(path).map_err(Error::io(context))?;
+        let mut file = OutputFile::create(path).map_err(Error::io(context))?;
         let warning = write(file.file())?;
         file.commit().map(|()| warning).map_err(Error::io(context))
     }

@@ -2,7 +2,9 @@
 
 use crate::flags::ReadArgs;
 use dunlin::data::{Format, LoadedData, ReadOptions, Reader, describe_data, summary, write};
+use dunlin::table::io::cannot_write;
 use dunlin::{Error, Result};
+use dunlin_os::fs::OutputFile;
 use dunlin_runtime::console::print_line;
 use dunlin_runtime::output_paths::check_file;
 use std::io::{BufWriter, Write};
@@ -42,14 +44,15 @@ impl DataCommand {
                 dunlin::data::Kind::Ratings => Format::Ratings,
                 dunlin::data::Kind::Documents => Format::Docword,
             };
-            let file =
-                std::fs::File::create(path).map_err(Error::io(format!("cannot write {}", path.display())))?;
-            let mut file = BufWriter::new(file);
+            let mut output = OutputFile::create(path).map_err(cannot_write(path))?;
+            let mut file = BufWriter::new(output.file());
             write(&data, format, &mut file).map_err(|error| match error {
-                Error::Io { source, .. } => Error::io(format!("cannot write {}", path.display()))(source),
+                Error::Io { source, .. } => cannot_write(path)(source),
                 other => other,
             })?;
-            file.flush().map_err(Error::io(format!("cannot write {}", path.display())))?;
+            file.flush().map_err(cannot_write(path))?;
+            drop(file);
+            output.commit().map_err(cannot_write(path))?;
         }
         let summary = summary(&data);
         if !self.json {

@@ -1,7 +1,8 @@
 //! `dunlin show`: summarizes a running or finished run.
 
 use dunlin::Result;
-use dunlin::table::io::write_atomically;
+use dunlin::table::io::cannot_write;
+use dunlin_os::fs::OutputFile;
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::dashboard::read_report;
 use dunlin_runtime::output_paths;
@@ -50,7 +51,7 @@ impl Show {
 pub(crate) fn save_html(file: &Path, html: &str, is_json: bool) -> Result<()> {
     match is_url(&file.to_string_lossy()) {
         true => Store::open(file)?.put("", html.as_bytes())?,
-        false => write_atomically(file, html.as_bytes())?,
+        false => OutputFile::write(file, html.as_bytes()).map_err(cannot_write(file))?,
     }
     let line = format!("wrote {}", file.display());
     if is_json {
