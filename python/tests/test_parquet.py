@@ -318,6 +318,8 @@ def test_a_category_of_numbers_is_categorical(tmp_path, write):
     np.testing.assert_allclose(found.predict(file), expected.predict(frame), atol=1e-6)
     assert found.metrics["train_accuracy"] == 1
     assert dunlin.train("logistic", file, numeric=["code"], **OPTIONS).metrics["train_accuracy"] < 0.7
+    with pytest.warns(UserWarning, match='column "code" is stored as a category, but is read as numbers'):
+        dunlin.train("logistic", file)
 
 
 def test_long_ids_stay_aligned_in_parquet_output(tmp_path):

@@ -406,10 +406,9 @@ impl<'a> Columns<'a> {
             plan.names.label = Some(self.column_names[position].clone());
         }
         if options.infers_categorical() {
-            let is_declared =
-                |position: usize| self.fields.get(position).is_some_and(|field| field.is_categorical);
-            let known = (0..width)
-                .filter(|position| is_declared(*position) || self.has_only_parent_values(*position));
+            let known = (0..width).filter(|position| {
+                self.is_declared_categorical(*position) || self.has_only_parent_values(*position)
+            });
             categorical.extend(known.filter(|position| !plan.formats[*position].is_declared));
         }
         self.plan_features(&mut plan, &categorical, profile);
@@ -523,6 +522,11 @@ impl<'a> Columns<'a> {
                             "looks like an ID"
                         };
                         plan.remarks.push(format!("column {column_name:?} {kind} but is used as a feature; --ignore {column_name:?} leaves it out"));
+                    } else if !plan.formats[position].is_declared && self.is_declared_categorical(position) {
+                        plan.remarks.push(format!(
+                            "column {column_name:?} is stored as a category, but is read as numbers; add --categorical \
+                             {column_name:?} if they are codes, or confirm with --numeric {column_name:?}"
+                        ));
                     } else if !plan.formats[position].is_declared
                         && let Some(code) = self.zero_padded_value(position)
                     {

@@ -45,6 +45,10 @@ impl<'a> Columns<'a> {
         !self.reader.legacy_rules && self.fields.get(position).is_some_and(|field| field.is_single_precision)
     }
 
+    pub(super) fn is_declared_categorical(&self, position: usize) -> bool {
+        self.fields.get(position).is_some_and(|field| field.is_categorical)
+    }
+
     pub(super) fn is_pandas_index(&self, position: usize) -> bool {
         self.fields.get(position).is_some_and(|field| field.kind == FieldKind::Index)
     }
