@@ -2,7 +2,7 @@
 //! that of one worker.
 
 use crate::common::retry::{missed_if, retry_if_missed};
-use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_contains};
+use crate::common::{ProcessOutput, RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
 
 const TRAIN: &str = "train logistic --train data --categorical shop,city --epochs 1 --out run";
@@ -118,39 +118,81 @@ fn a_file_that_no_host_has_is_named() {
 }
 
 /// Starts an elastic run on three hosts, of which the second fails before the files are listed. Returns the leader's output.
-fn fail_before_listing(parts: [&[u64]; 3]) -> ProcessOutput {
+fn fail_before_listing(parts: [&[u64]; 3], variable: Option<(&str, &str)>) -> ProcessOutput {
     let (hosts, address) = (parts.map(|parts| host(parts, 500)), addresses(1).remove(0));
     let line = format!("{TRAIN} --cluster join:{address} --workers 3 --heartbeat-timeout 3");
-    let mut leader = hosts[0].start_with_timeouts(&line, "rendezvous_log_delay=0.01");
+    let variables =
+        Vec::from_iter(variable.into_iter().chain([(TIMEOUTS_VARIABLE, "rendezvous_log_delay=0.01")]));
+    let start = |host: &TestDir| host.start_with_env(&Vec::from_iter(line.split(' ')), &variables);
+    let mut leader = start(&hosts[0]);
     leader.wait_for_stderr("1 of 3 ranks connected");
-    let failing = hosts[1].start_line(&line);
+    let failing = start(&hosts[1]);
     leader.wait_for_stderr("2 of 3 ranks connected");
     failing.signal(Signal::STOP);
-    let _survivor = hosts[2].start_line(&line);
+    let _survivor = start(&hosts[2]);
     leader.wait()
 }
 
 #[test]
 fn a_host_that_fails_before_it_lists_its_parts_stops_the_run() {
-    fail_before_listing([&[0], &[1], &[2]])
+    fail_before_listing([&[0], &[1], &[2]], None)
         .assert_exit(2)
         .assert_error(&["the 2 files in data on the others may be"]);
-    let leader = fail_before_listing([&[0, 1]; 3]).assert_exit(0);
+    let leader = fail_before_listing([&[0, 1]; 3], None).assert_exit(0);
     assert_contains(&leader.err, "warning: a host failed before it had listed its files");
     assert_contains(&leader.err, "; its address was 127.0.0.1:");
     assert!(!leader.err.contains("new leader"), "{}", leader.err);
 }
 
 #[test]
+fn partitions_from_python_are_incomplete_even_if_one_survivor_has_all_listed_files() {
+    fail_before_listing([&[0], &[1], &[]], Some(("DUNLIN_PARTITIONS", "1")))
+        .assert_exit(2)
+        .assert_error(&["a rank failed before it had listed its own partitions"]);
+}
+
+#[test]
 fn starting_without_some_hosts_gives_a_warning_if_the_others_hold_different_parts() {
-    for (parts, has_warning) in [([&[0][..], &[1]], true), ([&[0, 1], &[1]], false)] {
+    for (parts, has_warning) in [([&[0][..], &[1]], true), ([&[0, 1], &[1]], true), ([&[0], &[0]], false)] {
         let (hosts, address) = (parts.map(|parts| host(parts, 500)), addresses(1).remove(0));
         let line = format!("{TRAIN} --cluster join:{address} --workers 3 --min-workers 2");
         let mut leader = hosts[0].start_with_timeouts(&line, "rendezvous_log_delay=0.01,settle=0.5");
         leader.wait_for_stderr("1 of 3 ranks connected");
         let _worker = hosts[1].start_line(&line);
-        assert_eq!(leader.wait().assert_exit(0).err.contains("only 2 of 3 ranks have joined"), has_warning);
+        let log = leader.wait().assert_exit(0).err;
+        assert_eq!(log.contains("only 2 of 3 ranks have joined"), has_warning, "{log}");
+        assert_eq!(log.contains("using the 1 file in data; hosts that join later"), !has_warning, "{log}");
     }
+}
+
+/// Runs `line` on all `hosts`, and returns the leader's log.
+fn leader_log(hosts: &[TestDir], line: &str) -> String {
+    let mut outputs: Vec<_> = start(hosts, line).into_iter().map(|rank| rank.wait().assert_exit(0)).collect();
+    outputs.remove(0).err
+}
+
+#[test]
+fn resuming_without_a_run_gives_a_warning_if_the_hosts_hold_different_parts() {
+    for (part, has_warning) in [(0, false), (1, true)] {
+        let log = leader_log(&[host(&[0], 500), host(&[part], 500)], &format!("{TRAIN} --resume"));
+        assert_eq!(log.contains("warning: no earlier run shows"), has_warning, "{log}");
+    }
+}
+
+#[test]
+fn resuming_without_a_host_reports_its_test_files() {
+    let hosts = [0, 1, 2].map(|part| {
+        let host = host(&[part], 500);
+        host.write("train.csv", table(9, 500));
+        host
+    });
+    let line = "train mlp --train train.csv --test data --categorical shop,city --lanes 3 --checkpoint-epochs 1 --out run";
+    leader_log(&hosts, &format!("{line} --epochs 1"));
+    assert!(!leader_log(&hosts, &format!("{line} --epochs 2 --resume")).contains("before the resume"));
+    let log = leader_log(&hosts[..2], &format!("{line} --epochs 3 --resume"));
+    assert_contains(&log, "warning: data has 2 files, but had 3 before the resume");
+    let alone = hosts[0].run_line(&format!("{line} --epochs 4 --resume --cluster threads")).assert_exit(0);
+    assert_contains(&alone.err, "warning: data has 1 file, but had 2 before the resume");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Records how a run loads its data, so that it loads the same data after every restart.
 
 use dunlin::Result;
+use dunlin::data::Reader;
 use dunlin::data::distributed::{Group, Manifest};
 use dunlin::run::Run;
 use serde::{Deserialize, Serialize};
@@ -22,11 +23,23 @@ pub(crate) struct Manifests {
 }
 
 impl Manifests {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Manifest> {
+        std::iter::once(&self.train).chain(&self.test)
+    }
+
     /// Returns a file on this host that the sources of the `runs` select, but that is not part of the dataset. All
     /// ranks must call this.
     pub(crate) fn find_extra_file(&self, runs: &[&Run], group: Group) -> Result<Option<String>> {
-        let manifests: Vec<&Manifest> = std::iter::once(&self.train).chain(&self.test).collect();
+        let manifests: Vec<&Manifest> = self.iter().collect();
         let sources = runs.iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
         Manifest::find_extra_file(&manifests, &Vec::from_iter(sources.map(String::as_str)), group)
+    }
+}
+
+/// Returns the number of test files on all hosts. `mode` is `None` if this process loads the data alone.
+pub(crate) fn count_test_files(run: &Run, mode: Option<&LoadingMode>) -> Option<usize> {
+    match mode {
+        Some(LoadingMode::Partitioned(manifests)) => manifests.test.as_ref().map(Manifest::file_count),
+        _ => Some(Reader::new(&run.read).list_files(run.test.as_deref()?)?.file_count()),
     }
 }

@@ -9,6 +9,7 @@ pub(crate) use sharing::check_shared;
 
 use crate::console::log_line;
 use crate::control::RunControl;
+use crate::loading::count_test_files;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::TrainingPairs;
@@ -18,6 +19,7 @@ use dunlin::table::Params;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::temp_dir::TempDir;
+use dunlin_report::format::{file_list, plural};
 use dunlin_store::{EventFile, RunWriter, Staged, Store};
 use std::path::{Path, PathBuf};
 
@@ -33,6 +35,7 @@ pub(crate) struct RunDir {
     /// The fingerprint of the training data.
     fingerprint: String,
     training_pairs: Option<TrainingPairs>,
+    test_files: Option<usize>,
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
@@ -94,11 +97,16 @@ impl RunDir {
         previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
         let (events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
+        let test_files = count_test_files(run, control.validation().loading_mode.as_ref());
+        if let Some(count) = test_files.filter(|_| had_previous_run) {
+            warn_about_lost_test_files(path, run, count);
+        }
         Ok(RunDir {
             writer: RunWriter::take_over(&store, checkpoint::SERIES)?,
             run: run.clone(),
             fingerprint,
             training_pairs: source.training_pairs(),
+            test_files,
             events,
             model: None,
             evaluation: None,
@@ -172,6 +180,7 @@ impl RunDir {
         if !self.has_metadata {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
+            metadata.test_files = self.test_files.filter(|count| *count > 1);
             metadata.working_directory =
                 self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
             let json =
@@ -219,6 +228,20 @@ impl RunDir {
             return error;
         }
         self.check().err().filter(Error::is_deposed).unwrap_or(error)
+    }
+}
+
+/// Warns if a resumed run finds only `count` of its test files, as on fewer hosts. The fingerprint covers only the training data.
+fn warn_about_lost_test_files(out: &Path, run: &Run, count: usize) {
+    if let (Ok(Some(previous)), Some(test)) = (RunMetadata::read(out, dunlin_models::MODELS), &run.test)
+        && previous.run.test == run.test
+        && let Some(previous_count) = previous.test_files.filter(|previous_count| *previous_count > count)
+    {
+        log_line(&format!(
+            "dunlin: warning: {} has {}, but had {previous_count} before the resume, so the test metrics are not comparable",
+            file_list(test),
+            plural(count, "file")
+        ));
     }
 }
 

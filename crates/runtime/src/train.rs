@@ -233,6 +233,7 @@ impl TrainJob {
         if let Ok(text) = std::env::var(INPUT_ERROR_VARIABLE) {
             return Err(comm::Error::Body(text).into());
         }
+        self.validation.as_ref().map_or(Ok(()), Validation::check_has_partitions)?;
         // Keep the recovery state until training starts, because another rank may fail before then.
         let recovery_state = self.control.recovery_state().clone().filter(|_| self.is_restart);
         let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;

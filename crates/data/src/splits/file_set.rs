@@ -41,8 +41,8 @@ pub(super) struct File {
     host_indices: Vec<usize>,
     /// The metadata of this rank's copy.
     local: Option<Metadata>,
-    /// The version of an object; `None` for a local file, whose modification time may differ between hosts.
-    object_version: Option<String>,
+    /// The distinct versions of its copies. For a local file, they are modification times, which may differ between hosts.
+    versions: BTreeSet<String>,
     /// Whether the copies differ in their metadata, so that their contents must be compared.
     has_differing_metadata: bool,
 }
@@ -60,9 +60,9 @@ pub struct FileSet {
     table_warning: OnceLock<Option<String>>,
 }
 
-/// The name, size and object version of each file of a dataset. These must not change during a run.
+/// The name, size and versions of each file of a dataset. The files must not change during a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest(Vec<(String, u64, Option<String>)>);
+pub struct Manifest(Vec<(String, u64, BTreeSet<String>)>);
 
 /// Lists the files that `source` selects on this host, which may be none.
 fn list_local(source: &str) -> Listing {
@@ -105,6 +105,16 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
+    /// Returns the number of files.
+    pub fn file_count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether a file has this name.
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|(other, ..)| other == name)
+    }
+
     /// Returns a file that the `sources` select on this host, and whose data is in none of the `manifests`. A file in
     /// another directory counts as a copy if it has the same name and contents. All ranks must call this.
     ///
@@ -242,7 +252,7 @@ impl FileSet {
                 bytes: first.metadata.bytes,
                 host_indices: copies.iter().map(|(host, _)| *host).collect(),
                 local: local.map(|(_, copy)| copy.metadata.clone()),
-                object_version: is_remote(&first.name).then(|| first.metadata.version.clone()),
+                versions: copies.iter().map(|(_, copy)| copy.metadata.version.clone()).collect(),
                 has_differing_metadata: copies.iter().any(|(_, copy)| *copy != first),
             }
         };
@@ -297,14 +307,33 @@ impl FileSet {
 
     /// Checks that all ranks see the same version of each object, and that it is the one in `manifest`.
     fn check_object_versions(&self, manifest: Option<&Manifest>) -> Result<()> {
-        let entries = manifest.iter().flat_map(|manifest| &manifest.0);
-        let expected: HashMap<_, _> = entries.map(|(name, _, version)| (name, version)).collect();
-        let has_changed = |file: &&File| {
-            file.has_differing_metadata
-                || expected.get(&file.name).is_some_and(|version| **version != file.object_version)
+        let replaced = manifest.into_iter().flat_map(|manifest| self.replaced_files(manifest));
+        let differing =
+            self.files.iter().filter(|file| file.has_differing_metadata).map(|file| file.name.as_str());
+        differing
+            .chain(replaced)
+            .find(|name| is_remote(name))
+            .map_or(Ok(()), |name| Err(storage::changed(name)))
+    }
+
+    /// Returns the files of which no copy has a version that is in `manifest`.
+    fn replaced_files(&self, manifest: &Manifest) -> impl Iterator<Item = &str> {
+        let expected: HashMap<_, _> = manifest.0.iter().map(|(name, _, versions)| (name, versions)).collect();
+        let is_replaced = move |file: &&File| {
+            expected.get(&file.name).is_some_and(|versions| versions.is_disjoint(&file.versions))
         };
-        let changed = self.files.iter().filter(|file| file.object_version.is_some()).find(has_changed);
-        changed.map_or(Ok(()), |file| Err(storage::changed(&file.name)))
+        self.files.iter().filter(is_replaced).map(|file| file.name.as_str())
+    }
+
+    /// Returns a warning if some files may have changed since `manifest` was created, although they have kept their sizes.
+    pub fn replacement_warning(&self, manifest: &Manifest) -> Option<String> {
+        let names = join_truncated(self.replaced_files(manifest).map(String::from));
+        (!names.is_empty()).then(|| {
+            format!(
+                "the remaining copies of these files have other modification times than at the start of the run, so their \
+                 contents may differ too: {names}"
+            )
+        })
     }
 
     fn check_has_all(&self, manifest: &Manifest) -> Result<()> {
@@ -319,13 +348,10 @@ impl FileSet {
         }
     }
 
-    /// Returns the names and sizes of the files.
+    /// Returns the names, sizes and versions of the files.
     pub fn manifest(&self) -> Manifest {
         Manifest(
-            self.files
-                .iter()
-                .map(|file| (file.name.clone(), file.bytes, file.object_version.clone()))
-                .collect(),
+            self.files.iter().map(|file| (file.name.clone(), file.bytes, file.versions.clone())).collect(),
         )
     }
 
@@ -344,6 +370,11 @@ impl FileSet {
         self.files.iter().any(|file| file.host_indices[0] != 0)
     }
 
+    /// Returns whether every host has all of the files.
+    pub fn is_on_all_hosts(&self) -> bool {
+        self.files.iter().all(|file| file.host_indices.len() == self.hosts.len())
+    }
+
     /// Returns whether no host has all of the files.
     pub fn has_no_complete_host(&self) -> bool {
         (0..self.hosts.len()).all(|host| self.files.iter().any(|file| !file.host_indices.contains(&host)))
@@ -352,7 +383,7 @@ impl FileSet {
     /// Returns whether the source includes a local directory or pattern, which could select other files on another host.
     pub fn depends_on_hosts(&self) -> bool {
         let lines: HashSet<&str> = self.source.lines().collect();
-        self.files.iter().any(|file| file.object_version.is_none() && !lines.contains(file.name.as_str()))
+        self.files.iter().any(|file| !is_remote(&file.name) && !lines.contains(file.name.as_str()))
     }
 
     /// Describes the files, for a message.
@@ -404,7 +435,8 @@ impl FileSet {
         group.compute_on(self.first_rank_with(&self.files[0]), || inspect(&self.files[0].name))
     }
 
-    pub(crate) fn file_count(&self) -> usize {
+    /// Returns the number of files.
+    pub fn file_count(&self) -> usize {
         self.files.len()
     }
 
@@ -441,5 +473,23 @@ impl File {
                 self.name
             ))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestDir;
+
+    #[test]
+    fn a_replacement_of_the_same_size_is_reported() {
+        let directory = TestDir::with_files(&[("a.csv", "1,2\n"), ("b.csv", "3,4\n")]);
+        let list =
+            |manifest| FileSet::list(&directory.path("*.csv"), manifest, Group::single()).unwrap().unwrap();
+        let manifest = list(None).manifest();
+        assert_eq!(list(Some(&manifest)).replacement_warning(&manifest), None);
+        std::fs::File::open(directory.path("b.csv")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let warning = list(Some(&manifest)).replacement_warning(&manifest).unwrap();
+        assert!(warning.ends_with("b.csv") && !warning.contains("a.csv"), "{warning}");
     }
 }

@@ -31,6 +31,9 @@ pub struct RunMetadata {
     /// The directory to which relative training paths refer. It is stored together with `pairs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_directory: Option<String>,
+    /// The number of test files; absent for a single file and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test_files: Option<usize>,
 }
 
 impl RunMetadata {
@@ -42,6 +45,7 @@ impl RunMetadata {
             data: Some(data.into()),
             pairs: None,
             working_directory: None,
+            test_files: None,
         }
     }
 

@@ -99,6 +99,9 @@ pub(super) fn load(
             let files = with_group(comm, run, |group| InputFiles::list(run, Some(&manifests), group))?;
             let files = files.ok_or_else(|| mismatch("training", &run.train))?;
             check_copies(&files, comm, run, validation)?;
+            let warnings =
+                files.sets().zip(manifests.iter()).filter_map(|(set, old)| set.replacement_warning(old));
+            warnings.for_each(|warning| warn_about_files(comm.rank(), validation, &warning));
             files
         }
     };
@@ -107,20 +110,26 @@ pub(super) fn load(
 
 /// Decides how a new run loads its data, and returns its files if that is in parts.
 fn choose_mode(
-    Loader { run, resumed, .. }: Loader,
+    Loader { run, resumed, log_format, .. }: Loader,
     validation: Option<&Validation>,
     group: Group,
 ) -> Result<(LoadingMode, Option<InputFiles>)> {
-    let warn = |warning: String| {
-        if group.rank() == 0 {
-            log_line(&format!("dunlin: warning: {warning}"));
-        }
-    };
+    let warn = |warning: String| warn_about_files(group.rank(), validation, &warning);
+    validation.map_or(Ok(()), Validation::check_no_partitions_lost)?;
     let files = InputFiles::list(run, None, group)?;
     // The fingerprint of a resumed run shows whether its data is complete.
     if let Some(validation) = validation.filter(|_| resumed.is_none_or(str::is_empty)) {
         for set in files.iter().flat_map(InputFiles::sets) {
-            validation.check_absent_hosts(set, group.size())?.into_iter().for_each(warn);
+            match validation.check_absent_hosts(run, set, group.size())? {
+                Some(warning) => warn(warning),
+                None if log_format && set.depends_on_hosts() && validation.has_absent_ranks(group.size()) => {
+                    log_line(&format!(
+                        "dunlin: using the {}; hosts that join later cannot add parts",
+                        set.describe()
+                    ));
+                }
+                None => {}
+            }
         }
     }
     match files {
@@ -132,6 +141,13 @@ fn choose_mode(
             Ok((LoadingMode::Partitioned(manifests), Some(files)))
         }
         _ => Ok((LoadingMode::Replicated, None)),
+    }
+}
+
+/// Logs a warning about the files of the hosts. Partitions from Python may be empty, and a restarted rank writes them again.
+fn warn_about_files(rank: usize, validation: Option<&Validation>, warning: &str) {
+    if rank == 0 && !validation.is_some_and(|validation| validation.needs_partitions) {
+        log_line(&format!("dunlin: warning: {warning}"));
     }
 }
 

@@ -20,6 +20,9 @@ use dunlin_report::format::file_list;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The environment variable with which the Python package marks a rank that supplies its own partitions.
+const PARTITIONS_VARIABLE: &str = "DUNLIN_PARTITIONS";
+
 /// The leader's policy for workers that fail validation.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Validation {
@@ -33,6 +36,8 @@ pub(super) struct Validation {
     max_ranks: usize,
     /// Whether a rank has failed.
     has_lost_rank: bool,
+    /// Whether every rank supplies its own partitions, as the leader does.
+    pub(super) needs_partitions: bool,
     #[serde(skip, default = "RunControl::current")]
     control: Arc<RunControl>,
 }
@@ -50,6 +55,7 @@ impl Validation {
             has_failover: hosts.has_failover(),
             max_ranks: hosts.size(),
             has_lost_rank: false,
+            needs_partitions: std::env::var_os(PARTITIONS_VARIABLE).is_some(),
             control: control.clone(),
         })
     }
@@ -61,28 +67,62 @@ impl Validation {
         self.has_lost_rank |= is_failure;
     }
 
+    /// Fails if this rank must supply partitions but has other data.
+    pub(super) fn check_has_partitions(&self) -> Result<()> {
+        let text =
+            "its data is not wrapped in dunlin.Partitions, unlike that of rank 0, so it would be ignored";
+        match self.needs_partitions && std::env::var_os(PARTITIONS_VARIABLE).is_none() {
+            true => Err(comm::Error::Body(text.into()).into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails if the first listing of the files would lack the partitions of a rank.
+    pub(super) fn check_no_partitions_lost(&self) -> Result<()> {
+        let text = "a rank failed before it had listed its own partitions; start the run again on all ranks";
+        if self.needs_partitions && self.has_lost_rank { Err(Error::Data(text.into())) } else { Ok(()) }
+    }
+
     /// Checks the first listing of a dataset's `files`, in which `ranks` ranks took part. Returns a warning if an absent
     /// host may hold further parts, and an error if one that has failed probably does.
-    pub(super) fn check_absent_hosts(&self, files: &FileSet, ranks: usize) -> Result<Option<String>> {
+    pub(super) fn check_absent_hosts(
+        &self,
+        run: &Run,
+        files: &FileSet,
+        ranks: usize,
+    ) -> Result<Option<String>> {
         if !files.depends_on_hosts() {
             return Ok(None);
         }
-        let found = files.describe();
-        match (self.has_lost_rank, files.has_no_complete_host()) {
-            (true, true) => Err(Error::Data(format!(
+        let (found, max_ranks) = (files.describe(), self.max_ranks);
+        if self.has_lost_rank && files.has_no_complete_host() {
+            return Err(Error::Data(format!(
                 "the hosts hold different parts of the data, and one failed before it had listed its own, so the {found} on \
                  the others may be incomplete; start the run again on all hosts"
-            ))),
-            (true, false) => Ok(Some(format!(
-                "a host failed before it had listed its files, so the dataset consists of the {found} on the others"
-            ))),
-            (false, true) if ranks < self.max_ranks => Ok(Some(format!(
-                "the hosts hold different parts of the data, and only {ranks} of {} ranks have joined, so the dataset \
-                 consists of their {found}; to wait for all hosts that have parts, raise --min-workers",
-                self.max_ranks
-            ))),
-            (false, _) => Ok(None),
+            )));
         }
+        Ok(if self.has_lost_rank {
+            Some(format!(
+                "a host failed before it had listed its files, so the dataset consists of the {found} on the others"
+            ))
+        } else if files.is_on_all_hosts() {
+            None
+        } else if self.has_absent_ranks(ranks) {
+            Some(format!(
+                "the hosts hold different parts of the data, and only {ranks} of {max_ranks} ranks have joined, so the dataset \
+                 consists of their {found}; to wait for all hosts that have parts, raise --min-workers"
+            ))
+        } else {
+            // A launcher that sets the environment starts the same ranks for every attempt.
+            (run.resume && run.cluster != "env" && files.has_no_complete_host()).then(|| {
+                format!("no earlier run shows whether all parts are present, so the dataset consists of the {found} on these hosts")
+            })
+        })
+    }
+
+    /// Returns whether further ranks could join.
+    pub(super) fn has_absent_ranks(&self, ranks: usize) -> bool {
+        ranks < self.max_ranks
     }
 
     /// Compares this worker's flags and files with those of the leader's `run`.
@@ -121,10 +161,15 @@ impl Validation {
             _ => self.reject_extra_data(comm, error),
         })?;
         if let Some(file) = extra_file {
-            let error = Error::Data(format!(
-                "{file} holds data that is not part of the run, which training would skip; start all hosts together and with \
-                 the same path, or remove the file"
-            ));
+            let error = Error::Data(match manifests.iter().any(|manifest| manifest.contains(&file)) {
+                true => format!(
+                    "{file} differs from the file of that name with which the run started; restore that one"
+                ),
+                false => format!(
+                    "{file} holds data that is not part of the run, which training would skip; start all hosts together and \
+                     with the same path, or remove the file"
+                ),
+            });
             return Err(self.reject_extra_data(comm, error));
         }
         let Some(local_run) = local_run else { return Ok(()) };
