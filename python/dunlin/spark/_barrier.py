@@ -216,6 +216,8 @@ def _run_task(
             arrays = _train(group, estimator, token, out, batches)
     except ValueError as error:
         arrays = {"error": np.array(str(error))} if context.partitionId() == 0 else None
+        if arrays and out is not None:  # No later attempt can use the checkpoints.
+            shutil.rmtree(out, ignore_errors=True)
     except RuntimeError as error:
         error.args = (estimator._translate(str(error)),)
         raise

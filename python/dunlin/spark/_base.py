@@ -30,6 +30,10 @@ _COLUMN_PARAMS["ratingCol"] = "label"
 #: Patterns of the CLI's messages that name its ranks, files and models or a derived setting, and their replacements.
 _PHRASES = {
     r"^(rank \d+: )?((train|kmeans|logistic|softmax|lasso|mf|implicit|lda-vb): )?": "",
+    r"cannot resume: the training data .*": (
+        "a task failed, and the recomputed DataFrame has other rows than the checkpoint; make it deterministic, "
+        "or write it to storage and read it from there"
+    ),
     r"\b(train|use) lasso\b": "use LinearRegression",
     r"lower `c` \(it is [^)]*\)": "increase regParam",
     r" at lambda = \S+; increase lambda or lambda_fraction": "; increase regParam",

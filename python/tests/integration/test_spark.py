@@ -320,16 +320,28 @@ def wait_for_file(fitting, directory, pattern):
         time.sleep(0.01)
 
 
+def fit_with_a_failure(estimator, dataset, directory):
+    """Kills the Python worker of the task that runs rank 0 after the first checkpoint."""
+    with ThreadPoolExecutor() as pool:
+        fitting = pool.submit(estimator.fit, dataset)
+        wait_for_file(fitting, directory, "*/checkpoints/epochs-*/manifest.json")
+        (task,) = [parent for _, parent, command in descendants() if f"--out={directory}" in command]
+        os.kill(int(task), signal.SIGKILL)
+        return fitting.result(timeout=300)
+
+
+def test_retried_stage_rejects_other_rows(documents, tmp_path):
+    estimator = LDA(maxIter=10**5, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=100)
+    is_kept = functions.udf(lambda: os.urandom(1)[0] < 128, "boolean").asNondeterministic()
+    with pytest.raises(ValueError, match=r"^a task failed, and the recomputed DataFrame has other rows"):
+        fit_with_a_failure(estimator, documents.filter(is_kept()), tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
 def test_retried_stage_resumes_from_the_checkpoint(documents, tmp_path):
     estimator = LDA(k=20, maxIter=1500, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=100)
     expected = estimator.fit(documents)
-    with ThreadPoolExecutor() as pool:
-        fitting = pool.submit(estimator.fit, documents)
-        wait_for_file(fitting, tmp_path, "*/checkpoints/epochs-*/manifest.json")
-        # Kill the Python worker of the task that runs rank 0.
-        (task,) = [parent for _, parent, command in descendants() if f"--out={tmp_path}" in command]
-        os.kill(int(task), signal.SIGKILL)
-        model = fitting.result(timeout=300)
+    model = fit_with_a_failure(estimator, documents, tmp_path)
     assert expected.history[0]["epochs"] <= 1 < 100 <= model.history[0]["epochs"] < 1500
     np.testing.assert_array_equal(model.topicsMatrix().toArray(), expected.topicsMatrix().toArray())
     assert not list(tmp_path.iterdir())
