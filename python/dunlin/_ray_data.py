@@ -7,10 +7,12 @@ and the driver handles only references to the blocks.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import warnings
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import ray
@@ -29,6 +31,8 @@ _CANCEL_DELAY = 2.0
 _CANCEL_TIMEOUT = 30.0
 #: The time in seconds that the actors have to finish once the outcome is known. One that waits to rejoin never does.
 _EXIT_TIMEOUT = 10.0
+#: Matches the errors of the CLI for blocks that were lost with their rank, which happens mostly during loading.
+_LOST_BLOCKS = re.compile("no remaining host has these input files|failed before it had listed its own")
 #: The value of a null key in the name of a ``key=value`` directory. Ray reads it as text.
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
@@ -219,6 +223,27 @@ def fit(
         converted, pending = ray.wait(pending, num_returns=len(pending), timeout=timeout, fetch_local=False)
         if not converted:
             raise RuntimeError(f"Ray converted no block in {timeout:g} seconds; free a CPU, or raise placement_timeout")
+    attempt = partial(_run_actors, blocks, arguments, workers, token, out, resume, verbose, timeout)
+    for _ in range(_MAX_RESTARTS):
+        try:
+            return attempt()
+        except ValueError as error:
+            if not _LOST_BLOCKS.search(str(error)):
+                raise
+        warnings.warn("a rank failed before its blocks had a copy; restarting all ranks", RuntimeWarning, stacklevel=1)
+    return attempt()
+
+
+def _run_actors(
+    blocks: dict[str, list[tuple[int, Any]]],
+    arguments: list[str],
+    workers: int,
+    token: dict[str, str],
+    out: str | None,
+    resume: bool,
+    verbose: bool,
+    timeout: float,
+) -> Result:
     restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
     try:
         with _start_actors(blocks, restarts, timeout) as (ranks, calls):

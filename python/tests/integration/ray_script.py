@@ -5,6 +5,7 @@ import tempfile
 import threading
 import time
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
@@ -52,6 +53,16 @@ def killing_rank_1(out, kills_actor=False):
     yield
     thread.join()
     assert has_rejoined.is_set()
+
+
+def kill_actor_1_while_it_loads():
+    """Kills the actor of rank 1 once its CLI has read a megabyte."""
+    deadline = time.monotonic() + 120
+    while time.monotonic() < deadline and not (process := find_rank(1)):
+        time.sleep(0.005)
+    while process.io_counters().read_chars < 1 << 20:
+        time.sleep(0.001)
+    process.parent().kill()
 
 
 class Finalizing:
@@ -155,6 +166,13 @@ def main():
         with killing_rank_1(out, kills_actor), pytest.raises(KeyboardInterrupt):
             # A linear model would converge and stop before it is killed.
             dunlin.train("mlp", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out=out))
+    large = ray.data.from_arrow([pa.concat_tables([table] * 1500).combine_chunks()] * 2)
+    expected = dunlin.train("logistic", large, **options, cluster=dunlin.ray(2))
+    with ThreadPoolExecutor() as pool:
+        killing = pool.submit(kill_actor_1_while_it_loads)
+        run = dunlin.train("logistic", large, **options, cluster=dunlin.ray(2))
+        killing.result()
+    np.testing.assert_array_equal(run.table("weights"), expected.table("weights"))
     # Ray also kills the children of the actor.
     killed = ray.remote(dunlin._ray_data._Rank).remote(0, {"killed": [(0, dataset.to_arrow_refs()[0])]})
     ray.get(killed.write.remote())
