@@ -258,7 +258,7 @@ class _Env(Cluster):
         self._check_workers(options)
         with self._reporting_failure(), Spool(self._rank) as spool:
             for name, dataset in datasets.items():
-                spool.write(name, dataset._by_index(self._rank).items())
+                spool.write(name, dataset._read(self._rank))
             result = spool.train(cli_arguments(options), self._variables(), self.out, self.resume, verbose)
         if result is None:
             return Result(self._receive_model(), [])

@@ -46,17 +46,24 @@ class Partitions:
     Parameters
     ----------
     batches
-        An Arrow table or a DataFrame, or an iterable of these or of record batches, which is consumed once and may be
-        empty. It is the partition whose index is the rank. Alternatively, a dict from partition indices to such values.
-        The dataset consists of the partitions of all ranks, ordered by index. If an iterable raises an exception,
-        `train` raises it in that process, and a `RuntimeError` with the rank and the reason in the others.
+        An Arrow table or a DataFrame, or an iterable of these or of record batches, which may be empty. It is the
+        partition whose index is the rank. Alternatively, a dict from partition indices to such values. The dataset
+        consists of the partitions of all ranks, ordered by index. An iterator can be used only once. If an iterable
+        raises an exception, `train` raises it in that process, and a `RuntimeError` with the rank and the reason in
+        the others.
     """
 
     def __init__(self, batches: Iterable[Any] | Mapping[int, Iterable[Any]]) -> None:
         self._batches = batches
+        self._was_read = False
 
-    def _by_index(self, rank: int) -> Mapping[int, Iterable[Any]]:
-        return self._batches if isinstance(self._batches, Mapping) else {rank: self._batches}
+    def _read(self, rank: int) -> Iterator[tuple[int, Iterable[Any]]]:
+        """Yields each partition with its index."""
+        partitions = self._batches if isinstance(self._batches, Mapping) else {rank: self._batches}
+        if self._was_read and any(isinstance(batches, Iterator) for batches in partitions.values()):
+            raise ValueError("these Partitions hold an iterator that has already been read; create them with a new one")
+        self._was_read = True
+        yield from partitions.items()
 
 
 def is_ray_dataset(data: object) -> bool:
@@ -189,6 +196,7 @@ class Spool:
             command.append("--exports=off")
         if self._rank == 0:
             command += [f"--out={run_directory}", "--events", *(["--resume"] if resume else [])]
+        variables = {**variables, "DUNLIN_PARTITIONS": "1"}
         process = CliProcess(command, variables, self._cleaner, [], verbose, self._directory)
         process.wait(None)
         if process.exit_code != 0:

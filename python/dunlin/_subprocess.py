@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 #: The exit code of an interrupted run.
 INTERRUPTED = 3
 
+#: The start of a warning on the standard error of the CLI.
+_WARNING = "dunlin: warning: "
+
 #: Matches the corrected command that a CLI error suggests, and captures the added options. They come last and, unlike
 #: the other options, contain no `=`.
 _CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)$")
@@ -145,6 +148,7 @@ class CliProcess:
         )
         self._cleaner = cleaner
         self._stderr_lines: deque[str] = deque(maxlen=200)
+        self._logged_warnings: list[str] = []
         self._exception: BaseException | None = None
         #: Whether a callback asked to stop training.
         self.is_stopped = False
@@ -158,6 +162,8 @@ class CliProcess:
         for line in stderr:
             text = line.decode(errors="replace").rstrip()
             self._stderr_lines.append(text)
+            if text.startswith(_WARNING):
+                self._logged_warnings.append(text.removeprefix(_WARNING))
             if verbose:
                 print(text, file=sys.stderr)
         stderr.close()
@@ -182,6 +188,8 @@ class CliProcess:
                 self._process.terminate()
         self._cleaner.forget()
         self._process.stdout.close()
+        # Warnings from before the start of training, as about absent hosts, have no event.
+        self.record["warnings"] = list(dict.fromkeys([*self.record["warnings"], *self._logged_warnings]))
         if self._exception is not None:
             raise self._exception
 

@@ -14,7 +14,7 @@ import numpy as np
 from . import _core, _data, _tables
 from ._callbacks import resolve_patience
 from ._cluster import Cluster
-from ._messages import Code, ConvergenceWarning, python_errors, warn
+from ._messages import Code, ConvergenceWarning, literal, python_errors, warn
 from ._options import ReadOptions, to_flags
 from ._partitions import TEST, TRAIN, is_distributed
 from ._paths import local_path, run_location
@@ -426,6 +426,10 @@ def _fit_distributed(
     result = (cluster or Cluster(1, None, False))._fit_distributed(options, datasets, verbose)
     for message in result.data_warnings:
         warn(message)
+    label = json.loads(result.trained.record)["outcome"]["data"]["label"]
+    # Ray appends the keys of directories, so the last column may not be that of the files.
+    if label not in (None, "label") and "label" not in flags and options["parent"] is None:
+        warn(f"column {literal(label)} is used as the label; label={literal(label)} confirms this")
     _forward_engine_warnings(result.trained)
     return from_core(result.trained)
 

@@ -49,7 +49,7 @@ def test_partitions_train_the_model_of_their_concatenation_and_resume_only_on_th
     write_table(1)
     expected = dunlin.train("logistic", "all.parquet", **OPTIONS, cluster=dunlin.processes(1))
     for rank, (errors, code) in enumerate(run_ranks("model")):
-        assert code == 0, errors
+        assert (code, errors) == (0, "")
         np.testing.assert_array_equal(dunlin.load(f"model{rank}").table("weights"), expected.table("weights"))
     assert not list(scratch.iterdir())
     write_table(2)
@@ -104,6 +104,54 @@ for call in range(4):
 @pytest.mark.parametrize("data", ["partitions", "table"])
 def test_ranks_stay_in_the_same_call_after_a_failure(data):
     assert [errors.split() for errors, _ in run_ranks(data, LOOP_SCRIPT)] == [["failed", "1", "failed", "3"]] * 3
+
+
+#: Rank 1 passes a plain table in the first call, and an iterator that the second call has read in the third.
+LOST_ROWS_SCRIPT = """
+import os, sys, dunlin, pyarrow as pa
+rank = int(os.environ["RANK"])
+table = pa.table({"x": [float(rank)] * 10})
+partitions = dunlin.Partitions(iter([table]) if rank == 1 else table)
+for data in (table if rank == 1 else partitions, partitions, partitions):
+    try:
+        model = dunlin.train("kmeans", data, label="none", set={"clusters": 1}, cluster=dunlin.from_env())
+        print("center", model.table("centres").item(), file=sys.stderr)
+    except (ValueError, RuntimeError) as error:
+        print(error, file=sys.stderr)
+"""
+
+
+def test_the_rows_of_a_rank_are_never_ignored():
+    for errors, _ in run_ranks("", LOST_ROWS_SCRIPT):
+        plain, first, second = errors.splitlines()
+        assert "not wrapped in dunlin.Partitions" in plain
+        assert first == "center 1.0"
+        assert "an iterator that has already been read" in second
+
+
+#: Each rank has its own directory, and that of rank 2 has no part.
+FILES_SCRIPT = f"""
+import os, shutil, dunlin
+rank = os.environ["RANK"]
+os.makedirs(f"{{rank}}/data")
+if rank != "2":
+    shutil.copy("all.parquet", f"{{rank}}/data/{{rank}}.parquet")
+os.chdir(rank)
+dunlin.train("logistic", "data", **{OPTIONS}, cluster=dunlin.from_env())
+"""
+
+
+def test_warnings_about_the_files_of_other_ranks_are_raised():
+    write_table(1)
+    errors, code = run_ranks("", FILES_SCRIPT)[0]
+    assert code == 0, errors
+    assert "RuntimeWarning: data has no files on rank 2" in errors
+
+
+def test_a_guessed_label_is_reported():
+    table = pa.table({"x": [1.0, 2, 3, 4], "y": [0, 1, 1, 0], "day": [1, 2, 1, 2]})
+    with pytest.warns(UserWarning, match='column "day" is used as the label'):
+        dunlin.train("logistic", dunlin.Partitions(table), cluster=dunlin.from_env())
 
 
 def test_dataframes_are_partitions_too():
