@@ -96,10 +96,15 @@ impl OutputFile {
     /// # Errors
     /// Returns the operating system's error.
     pub fn create(path: &Path) -> io::Result<OutputFile> {
-        match regular_target(path) {
-            Some(target) => AtomicFile::create(&target).map(OutputFile::Atomic),
-            None => File::create(path).map(OutputFile::Direct),
+        let Some(target) = regular_target(path) else {
+            // A descriptor may refer to a log that the shell has opened with `>>`.
+            return File::options().append(true).open(path).map(OutputFile::Direct);
+        };
+        let atomic = AtomicFile::create(&target)?;
+        if let Ok(previous) = target.metadata() {
+            let _ = atomic.file.set_permissions(previous.permissions()); // Some file systems have none.
         }
+        Ok(OutputFile::Atomic(atomic))
     }
 
     /// Writes `bytes` as the whole output.
@@ -271,7 +276,9 @@ mod tests {
         OutputFile::write(&link, b"old").unwrap();
         OutputFile::create(&link).unwrap().file().write_all(b"abandoned").unwrap();
         assert_eq!(std::fs::read(&target).unwrap(), b"old");
+        std::fs::set_permissions(&target, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         OutputFile::write(&link, b"new").unwrap();
+        assert_eq!(target.metadata().unwrap().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read(&target).unwrap(), b"new");
         assert!(link.is_symlink() && inner_link.is_symlink());
     }
@@ -282,8 +289,10 @@ mod tests {
         let dir = TempDir::new("output").unwrap();
         let file = File::create(dir.path().join("file")).unwrap();
         let descriptor = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
-        OutputFile::write(Path::new(&descriptor), b"text").unwrap();
-        assert_eq!(file.metadata().unwrap().len(), 4);
+        for _ in 0..2 {
+            OutputFile::write(Path::new(&descriptor), b"text").unwrap();
+        }
+        assert_eq!(file.metadata().unwrap().len(), 8);
     }
 
     #[test]
