@@ -13,7 +13,6 @@ use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{
     EncodingOverride, FileSegment, Input, MAX_REMARKS, Replay, fallback_encoding, needs_encoding,
 };
-use crate::location::is_remote;
 use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
 use arrow_array::RecordBatch;
@@ -291,16 +290,17 @@ impl<'a> Splits<'a> {
                 self.head = replay.reopen()?;
             }
             let _pass = Pass::join(&|| storage::total_bytes(replay.files));
-            let local_files = || replay.files.iter().filter(|name| !is_remote(name));
-            let versions: Vec<_> = local_files().map(|name| storage::metadata(name).ok()).collect();
-            let parsed = parse(0, true, &mut self.head)?;
-            // This is not an error, because earlier releases have read files that were still growing.
-            let changed =
-                local_files().zip(versions).find(|(name, version)| storage::metadata(name).ok() != *version);
-            self.encoding = encoding_of(&self.head);
-            let change_warning = changed.map(|(name, _)| {
+            let parsed = parse(0, true, &mut self.head);
+            // A change alone is not an error, because earlier releases have read files that were still growing.
+            let change_warning = replay.changed_file().map(|name| {
                 format!("{name} changed while it was being read, so its rows may be incomplete or mixed")
             });
+            let parsed = match (parsed, &change_warning) {
+                (Err(Error::Data(problem)), Some(change)) => Err(Error::Data(format!("{problem}; {change}"))),
+                (Ok(Err(problem)), Some(change)) => Ok(Err(format!("{problem}; {change}"))),
+                (parsed, _) => parsed,
+            }?;
+            self.encoding = encoding_of(&self.head);
             self.encoding.remarks.extend(self.head.remarks().into_iter().chain(change_warning));
             return Ok(parsed.map(|value| vec![value]));
         }
@@ -498,15 +498,19 @@ mod tests {
     use crate::testing::TestDir;
 
     #[test]
-    fn an_undivided_file_that_changes_while_it_is_parsed_is_reported() {
+    fn an_undivided_file_that_changes_after_it_is_opened_is_reported() {
         let directory = TestDir::with_files(&[("rows.csv", "1,2\n")]);
         let files = [directory.path("rows.csv")];
         for is_changed in [false, true] {
             let mut replay = Replay::new(|_| Input::open(&files[0]));
             replay.files = &files;
-            let mut splits = Splits::undivided(Input::open(&files[0]).unwrap(), replay);
-            let change = || std::fs::write(&files[0], "1,2\n3,4\n").unwrap();
-            splits.parse(|_, _, _| Ok(is_changed.then(change))).unwrap();
+            let mut splits = Splits::undivided(replay.open(None, None).unwrap(), replay);
+            if is_changed {
+                std::fs::write(&files[0], "1,2\n3,4\n").unwrap();
+            }
+            let error = splits.parse(|_, _, _| Err::<(), _>(Error::Data("bad row".into()))).unwrap_err();
+            assert_eq!(error.to_string().contains("changed while"), is_changed);
+            splits.parse(|_, _, _| Ok(())).unwrap();
             assert_eq!(splits.encoding.remarks.concat().contains("changed while"), is_changed);
         }
     }

@@ -1,6 +1,8 @@
 //! Input that can be read more than once, for inference that needs a second pass.
 
 use super::{EncodingOverride, Input, fallback_encoding, needs_encoding};
+use crate::location::is_remote;
+use crate::storage::{self, Metadata};
 use dunlin_error::{Error, Result};
 use std::io::{Cursor, Read};
 use std::rc::Rc;
@@ -18,6 +20,8 @@ pub(crate) struct Replay<'a> {
     encoding: EncodingOverride,
     /// The files that make up the input, if they are known.
     pub(crate) files: &'a [String],
+    /// The metadata of the local files before they were first opened.
+    versions: Vec<(&'a String, Option<Metadata>)>,
 }
 
 impl<'a> Replay<'a> {
@@ -28,6 +32,7 @@ impl<'a> Replay<'a> {
             is_complete: true,
             encoding: EncodingOverride::default(),
             files: &[],
+            versions: Vec::new(),
         }
     }
 
@@ -64,6 +69,8 @@ impl<'a> Replay<'a> {
 
     /// Opens the input for the first pass, and chooses its encodings; see [`fallback_encoding`].
     pub(crate) fn open(&mut self, explicit: Option<&str>, training_encoding: Option<&str>) -> Result<Input> {
+        let local_files = self.files.iter().filter(|name| !is_remote(name));
+        self.versions = local_files.map(|name| (name, local_metadata(name))).collect();
         self.encoding = match fallback_encoding(explicit, training_encoding) {
             None => EncodingOverride::for_all(explicit),
             Some(fallback) if self.files.is_empty() || !self.is_complete => {
@@ -87,8 +94,20 @@ impl<'a> Replay<'a> {
         (self.open)(&self.encoding)
     }
 
+    /// Returns a local file that has changed since [`Replay::open`].
+    pub(crate) fn changed_file(&self) -> Option<&str> {
+        self.versions
+            .iter()
+            .find(|(name, version)| local_metadata(name) != *version)
+            .map(|(name, _)| name.as_str())
+    }
+
     /// Returns whether [`Replay::reopen`] yields the whole input.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
+}
+
+fn local_metadata(name: &str) -> Option<Metadata> {
+    storage::metadata(name).ok()?
 }
