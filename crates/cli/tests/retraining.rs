@@ -1,6 +1,8 @@
 //! `--from`, `promote`, `rollback` and `versions`. `python/tests/test_retraining.py` tests the numerical results.
 
 use crate::common::{TestDir, assert_contains, dunlin};
+use dunlin::model::SavedModel;
+use dunlin_models::recommend::training_ratings;
 use dunlin_store::mock::MockStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -387,6 +389,25 @@ fn models_are_promoted_and_rolled_back() {
 
     dir.write("live/promotions/commits/0000000003.json", "{\"format\":1,");
     dunlin(&dir, "predict live test.tsv").assert_error(&["record 3 is damaged"]);
+}
+
+#[test]
+fn a_loaded_model_keeps_its_seen_items_if_another_becomes_current() {
+    let dir = with_ratings();
+    dunlin(&dir, "train mf --train new.tsv --epochs 1 --out new --quiet").assert_exit(0);
+    let make_current = |run: &str| {
+        dunlin(&dir, &format!("promote {run} live")).assert_exit(0);
+        std::os::unix::fs::symlink(run, dir.path("next")).unwrap();
+        std::fs::rename(dir.path("next"), dir.path("link")).unwrap();
+    };
+    make_current("old");
+    let locations = ["old", "live", "link/"].map(|name| dir.path(name));
+    let models =
+        locations.each_ref().map(|location| SavedModel::load(location, dunlin_models::MODELS).unwrap());
+    make_current("new");
+    let seen =
+        [0, 1, 2].map(|index| training_ratings(&locations[index], &models[index], None).unwrap().blocks);
+    assert!(seen[1] == seen[0] && seen[2] == seen[0]);
 }
 
 #[test]

@@ -11,13 +11,16 @@ use crate::table::io::{self, TablesReader, write_atomically};
 use crate::table::{Params, Replica, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result, Sums};
-use dunlin_os::fs::AtomicFile;
+use dunlin_os::fs::{AtomicFile, lock, sync_dir};
 use dunlin_os::temp_dir::TempDir;
-use dunlin_store::{RunReader, Storage as _};
+use dunlin_os::time::sleep;
+use dunlin_store::{RunReader, Storage as _, Store};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Name of the file that holds a model's metadata, its [`Card`].
 pub(super) const CARD: &str = "model.json";
@@ -27,6 +30,13 @@ pub(super) const NAMES: &str = "names.json";
 
 /// The current format version of `model.json`.
 const CARD_FORMAT: u32 = 2;
+
+/// The time that a reader of mismatched files gives a writer to finish moving its files into place.
+const REPLACEMENT_WAIT: Duration = Duration::from_millis(50);
+/// The number of times that a reader starts again because the model has been replaced.
+const MAX_REREADS: usize = 10;
+/// The time that a writer waits for another one to move its files into place.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The metadata of a saved model, stored in `model.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -90,15 +100,15 @@ impl Card {
     }
 
     /// Returns the contents of `model.json`.
-    fn to_json(&self, parent: Option<ParentId>) -> Result<Vec<u8>> {
+    fn to_json(&self, additions: CardAdditions) -> Result<Vec<u8>> {
         #[derive(Serialize)]
-        struct File<'a> {
+        struct Contents<'a> {
             #[serde(flatten)]
             card: &'a Card,
             #[serde(flatten)]
-            parent: StoredParent,
+            additions: CardAdditions,
         }
-        serde_json::to_vec_pretty(&File { card: self, parent: StoredParent { parent } })
+        serde_json::to_vec_pretty(&Contents { card: self, additions })
             .map_err(|error| Error::Damaged(error.to_string()))
     }
 }
@@ -126,6 +136,8 @@ pub struct SavedModel {
     pub(super) algorithm: Box<dyn DynAlgorithm>,
     pub(crate) schema: Schema,
     parent: Option<ParentId>,
+    /// The location from which it was loaded, and the directory to which that referred then.
+    origin: Option<(PathBuf, PathBuf)>,
 }
 
 impl SavedModel {
@@ -142,7 +154,26 @@ impl SavedModel {
 
     /// Verifies the files in `out`. Returns the model without the rows of its tables, and the file that has them.
     pub(super) fn open(out: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
-        let out = &*registry::resolve(out)?;
+        let read_card = || RunReader::open(registry::resolve(out).ok()?).ok()?.get(CARD).ok()?;
+        let mut previous_card = None;
+        // The files may have been replaced while they were read. A failure is final once the card stays the same.
+        for _ in 0..MAX_REREADS {
+            let result = SavedModel::open_once(out, models);
+            if !matches!(result, Err(Error::Damaged(_) | Error::Usage(_))) {
+                return result;
+            }
+            sleep(REPLACEMENT_WAIT);
+            if std::mem::replace(&mut previous_card, read_card()) == previous_card {
+                return result;
+            }
+        }
+        SavedModel::open_once(out, models)
+    }
+
+    fn open_once(location: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
+        let is_link = location.components().as_path().is_symlink(); // This ignores a trailing slash.
+        let target = is_link.then(|| location.canonicalize().ok()).flatten();
+        let out = &*registry::resolve(target.as_deref().unwrap_or(location))?;
         let files = RunReader::open(out)?.files(CARD)?;
         let read = |name: &str| files.get(name)?.ok_or_else(|| not_found(out, name));
         let saved = SavedModel::without_tables(&files.to_string(), &read, models)?;
@@ -158,8 +189,20 @@ impl SavedModel {
             return Err(not_found(out, io::MODEL));
         }
         let file =
-            TablesReader::open(&path, &|checksum| saved.verify(&source.display().to_string(), checksum))?;
-        Ok((saved, file))
+            TablesReader::open(&path, &|checksum| verify(&source, checksum, saved.card.xxh3.as_deref()))?;
+        Ok((SavedModel { origin: Some((location.into(), out.into())), ..saved }, file))
+    }
+
+    /// Works like [`registry::resolve`]. If this model was loaded from `location`, the result is its own directory, even
+    /// if another version has been promoted or a symbolic link has been changed since.
+    ///
+    /// # Errors
+    /// Returns the errors of [`registry::resolve`].
+    pub fn resolve(&self, location: &Path) -> Result<PathBuf> {
+        match &self.origin {
+            Some((origin, directory)) if origin == location => Ok(directory.clone()),
+            _ => registry::resolve(location),
+        }
     }
 
     /// Loads the selected tables from `file`. Tables that are not saved with the model are filled with zeros.
@@ -178,17 +221,8 @@ impl SavedModel {
         Ok(())
     }
 
-    /// Compares the checksum of the tables in the file `source` with that in the card.
-    fn verify(&self, source: &str, actual: &str) -> Result<()> {
-        match self.card.xxh3.as_ref().filter(|expected| *expected != actual) {
-            Some(expected) => Err(Error::Damaged(format!(
-                "{source}: damaged: its checksum is {actual}, but model.json lists {expected}"
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Writes the model and its human-readable files to the directory `out`, which is created if necessary.
+    /// Writes the model and its human-readable files to the directory `out`, which is created if necessary. An earlier
+    /// model there is replaced only after all files have been written.
     ///
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Usage`] if `out` is a registry or the run directory of another model.
@@ -205,13 +239,16 @@ impl SavedModel {
                 out.display()
             )));
         }
+        let draft = TempDir::new_in(out, "model")?;
         write_model(
-            out,
+            draft.path(),
             (self.card.clone(), self.parent.clone()),
             (&self.names, &self.schema),
             Some(&self.params),
             Some(&*self.algorithm),
-        )
+        )?;
+        let names = Store::open(draft.path())?.list("")?;
+        move_files(names, draft.path(), out).map_err(io::cannot_write(out))
     }
 
     /// Returns the names and contents of the files that [`SavedModel::from_files`] needs, for storage outside
@@ -224,7 +261,8 @@ impl SavedModel {
         let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
         let mut names = Vec::new();
         OneHotNames::new(&self.names, None).write_json(&self.schema, &mut names).map_err(Error::io(NAMES))?;
-        Ok([(io::MODEL, tables), (NAMES, names), (CARD, card.to_json(self.parent.clone())?)])
+        let additions = CardAdditions { parent: self.parent.clone(), names_xxh3: Some(io::checksum(&names)) };
+        Ok([(io::MODEL, tables), (NAMES, names), (CARD, card.to_json(additions)?)])
     }
 
     /// Loads a model whose files are supplied by `read`. `source` names the source in errors, and `models`
@@ -238,14 +276,14 @@ impl SavedModel {
         models: &[Model],
     ) -> Result<SavedModel> {
         let mut saved = SavedModel::without_tables(source, read, models)?;
-        let (source, tables) = (Path::new(source).join(io::MODEL).display().to_string(), read(io::MODEL)?);
-        saved.verify(&source, &io::checksum(&tables))?;
+        let (source, tables) = (Path::new(source).join(io::MODEL), read(io::MODEL)?);
+        verify(&source, &io::checksum(&tables), saved.card.xxh3.as_deref())?;
         saved
             .params
             .replicas
             .iter_mut()
             .for_each(|replica| *replica = Replica::new(replica.spec.clone(), false));
-        io::from_bytes(&tables, &source, &mut saved.params, |replica| replica.spec.saved)?;
+        io::from_bytes(&tables, &source.to_string_lossy(), &mut saved.params, |replica| replica.spec.saved)?;
         Ok(saved)
     }
 
@@ -257,13 +295,15 @@ impl SavedModel {
     ) -> Result<SavedModel> {
         let json = read(CARD)?;
         let (card, model) = Card::parse(source, &json, models)?;
-        let StoredParent { parent } = parse_json(source, CARD, &json)?;
-        let (names, schema) = Names::parse_with_schema(&read(NAMES)?).map_err(invalid_json(source, NAMES))?;
+        let CardAdditions { parent, names_xxh3 } = parse_json(source, CARD, &json)?;
+        let json = read(NAMES)?;
+        let (names, schema) = Names::parse_with_schema(&json).map_err(invalid_json(source, NAMES))?;
+        verify(&Path::new(source).join(NAMES), &io::checksum(&json), names_xxh3.as_deref())?;
         let schema = schema.or_options(&card.run.read);
         let algorithm = model.create_for_inference(&card)?;
         let params =
             Params { replicas: algorithm.plan().tables.iter().map(tables::empty).collect(), lanes: 1 };
-        Ok(SavedModel { card, names, params, algorithm, schema, parent })
+        Ok(SavedModel { card, names, params, algorithm, schema, parent, origin: None })
     }
 
     /// Returns the model that training started from, if any.
@@ -413,6 +453,7 @@ impl Model {
             algorithm,
             schema: Schema::default(),
             parent: run.parent(),
+            origin: None,
         })
     }
 
@@ -509,7 +550,32 @@ fn write_model(
         Ok(())
     })?;
     card.xxh3 = checksum;
-    write_atomically(&out.join(CARD), &card.to_json(parent)?)
+    let names_xxh3 = Some(io::checksum_of_file(&out.join(NAMES))?);
+    write_atomically(&out.join(CARD), &card.to_json(CardAdditions { parent, names_xxh3 })?)
+}
+
+/// Moves the files of a model from `draft` to `out`, with the card last. A lock keeps two writers from mixing their files.
+fn move_files(mut names: Vec<String>, draft: &Path, out: &Path) -> std::io::Result<()> {
+    let directory = File::open(out)?;
+    // Some network file systems cannot lock a directory. The checksums still reveal a mixture.
+    if let Ok(false) = lock(&directory, |waited| waited < LOCK_TIMEOUT) {
+        return Err(std::io::Error::other("another process is saving a model there"));
+    }
+    names.sort_by_key(|name| name == CARD);
+    names.iter().try_for_each(|name| std::fs::rename(draft.join(name), out.join(name)))?;
+    sync_dir(out)
+}
+
+/// Compares the checksum of the file `path` with the one in the card, which older releases may have omitted.
+fn verify(path: &Path, actual: &str, expected: Option<&str>) -> Result<()> {
+    match expected.filter(|expected| *expected != actual) {
+        Some(expected) => Err(Error::Damaged(format!(
+            "{}: damaged: its checksum is {actual}, but model.json lists {expected}; if saving was interrupted, save the \
+             model again or resume its run",
+            path.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn write_names(path: &Path, names: OneHotNames, schema: &Schema) -> Result<()> {
@@ -540,7 +606,10 @@ fn invalid_json(source: &str, name: &str) -> impl FnOnce(serde_json::Error) -> E
 
 /// The part of `model.json` that [`Card`] does not cover.
 #[derive(Serialize, Deserialize)]
-struct StoredParent {
+struct CardAdditions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     parent: Option<ParentId>,
+    /// The checksum of `names.json`, which earlier releases did not store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    names_xxh3: Option<String>,
 }

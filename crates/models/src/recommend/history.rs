@@ -6,7 +6,7 @@ use dunlin::data::{
     Batches, Block, Contents, Data, Notes, PairChecksum, PairHasher, ReadOptions, Reader, Schema,
     locate_source, oldest_first,
 };
-use dunlin::model::{Predictor, SavedModel, registry};
+use dunlin::model::{Predictor, SavedModel};
 use dunlin::run::RatingsOrigin;
 use dunlin::{Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,7 +217,7 @@ fn is_one_insertion(
 /// Returns the training data of the run in `directory`. A model that can be updated with only the new ratings has also
 /// seen the data of its ancestors (`--from`), which come first.
 fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> {
-    let RunMetadata { run, pairs, working_directory, .. } = stored_run(directory)?;
+    let RunMetadata { run, pairs, working_directory, .. } = stored_run(directory, saved)?;
     let has_full_history = crate::find(&run.model)?.details.measures_beside;
     let mut generations = Vec::new();
     if let Some(parent) = run.parent().filter(|_| !has_full_history) {
@@ -299,8 +299,8 @@ pub fn ratings_by_user(
 }
 
 /// Returns the metadata of a run that was trained from files. Its model settings are not migrated.
-fn stored_run(directory: &Path) -> Result<RunMetadata> {
-    let metadata = RunMetadata::read(&registry::resolve(directory)?, &[])?;
+fn stored_run(directory: &Path, saved: &SavedModel) -> Result<RunMetadata> {
+    let metadata = RunMetadata::read(&saved.resolve(directory)?, &[])?;
     metadata.filter(|metadata| is_from_files(&metadata.run.train)).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })
