@@ -17,15 +17,13 @@ from ._id_storage import decode_ids, encode_ids
 from ._ids import UNKNOWN, Ids, as_ids
 from ._messages import python_errors, translate, warn
 from ._paths import local_path, run_location
-from ._train import Model, fit_ratings, load
+from ._train import RECOMMENDER_FILES, Model, fit_ratings, load
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Self
 
-#: The files that `save` writes in addition to the model.
-_ARRAYS_FILE = "recommender.npz"
-_SETTINGS_FILE = "recommender.json"
+_SETTINGS_FILE, _ARRAYS_FILE = RECOMMENDER_FILES
 _SETTINGS = (
     "factors",
     "implicit",
@@ -272,15 +270,22 @@ class Recommender:
 
     def save(self, path: str | PathLike[str]) -> None:
         """Saves the recommender to a directory for `load`. The CLI can also read the model in it."""
+        import tempfile  # Imported lazily, because it is slow to import and rarely needed.
+
         path = local_path(path, "path")
         (users, items), (starts, seen) = self._ids(), self._seen_items()
-        # Convert everything first, so that a failure leaves the directory unchanged.
-        known = encode_ids("users", users.known) | encode_ids("items", items.known)
+        arrays: dict[str, Any] = {"starts": starts, "seen": seen, "checksums": _checksums(self._model._core)}
+        arrays |= encode_ids("users", users.known) | encode_ids("items", items.known)
         settings = json.dumps({name: np.asarray(getattr(self, name)).item() for name in _SETTINGS})
-        self._model.save(path)
-        np.savez(os.path.join(path, _ARRAYS_FILE), allow_pickle=False, starts=starts, seen=seen, **known)
-        with open(os.path.join(path, _SETTINGS_FILE), "w") as file:
-            file.write(settings)
+        os.makedirs(path, exist_ok=True)
+        # Write these files first, so that a failure leaves an earlier recommender intact.
+        with tempfile.TemporaryDirectory(prefix=".dunlin-", dir=path) as draft:
+            np.savez(os.path.join(draft, _ARRAYS_FILE), allow_pickle=False, **arrays)
+            with open(os.path.join(draft, _SETTINGS_FILE), "w") as file:
+                file.write(settings)
+            self._model._core.save(path)
+            for name in RECOMMENDER_FILES:
+                os.replace(os.path.join(draft, name), os.path.join(path, name))
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
         """Writes a local ONNX file that scores pairs of a user and an item, as `predict` does."""
@@ -334,7 +339,14 @@ class Recommender:
         with np.load(os.path.join(path, _ARRAYS_FILE), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
             ids = Ids(decode_ids("users", file)), Ids(decode_ids("items", file))
-        loaded._model = Model(_core.Trained.load(path), _data.Reader("ratings", ids))
+            checksums = file.get("checksums")  # Earlier releases stored none.
+        core = _core.Trained.load(path)
+        if checksums is not None and not np.array_equal(checksums, _checksums(core)):
+            raise ValueError(
+                f"{os.path.join(path, _ARRAYS_FILE)} belongs to another model than the one beside it; a save is in "
+                "progress or was interrupted, so load or save the recommender again"
+            )
+        loaded._model = Model(core, _data.Reader("ratings", ids))
         return loaded
 
     def _ids(self) -> tuple[Ids, Ids]:
@@ -387,3 +399,8 @@ def _check_count(n: int) -> int:
     if n < 0:
         raise ValueError(f"n={n}; the number of items cannot be negative")
     return n
+
+
+def _checksums(core: _core.Trained) -> NDArray[np.uint64]:
+    """Returns a checksum of each table of a model."""
+    return np.array([_core.hash_bytes(core.table(name).ravel().view(np.uint8)) for name in core.tables()], np.uint64)

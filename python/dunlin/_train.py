@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -41,6 +41,10 @@ def models() -> dict[str, str]:
 def _data_kind(model: str) -> str:
     """Returns the kind of data that a model trains on, or `features` for an unknown model, which is rejected later."""
     return {name: kind for name, _, kind in _core.models()}.get(model, "features")
+
+
+#: The files that `Recommender.save` adds to a model: its settings, and its IDs and seen items.
+RECOMMENDER_FILES = ("recommender.json", "recommender.npz")
 
 
 class Model:
@@ -129,7 +133,13 @@ class Model:
 
     def save(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local directory that `load` and the CLI can read. It must not hold another run."""
-        self._core.save(local_path(path, "path"))
+        path = local_path(path, "path")
+        previous = _stored_checksum(path)
+        self._core.save(path)
+        if _stored_checksum(path) != previous:
+            for name in RECOMMENDER_FILES:
+                with suppress(FileNotFoundError):
+                    os.remove(os.path.join(path, name))
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local ONNX file, with its imputation, standardization and category encoding.
@@ -138,6 +148,13 @@ class Model:
         """
         with python_errors("model.export_onnx", [str(path)], {}):
             self._core.export_onnx(local_path(path, "path"))
+
+
+def _stored_checksum(directory: str) -> str | None:
+    """Returns the checksum of the weights of the model in `directory`, if it has one."""
+    with suppress(OSError, ValueError, KeyError), open(os.path.join(directory, "model.json"), "rb") as card:
+        return str(json.load(card)["xxh3"])
+    return None
 
 
 def load(path: str | PathLike[str]) -> Model:

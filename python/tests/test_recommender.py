@@ -2,6 +2,10 @@
 
 import datetime
 import pickle
+import resource
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -80,6 +84,57 @@ def test_save_and_load_preserve_recommendations(recommender: Any, tmp_path: Any)
     for user in (7, 8):
         for expected, actual in zip(recommender.recommend(user), loaded.recommend(user), strict=True):
             np.testing.assert_array_equal(expected, actual)
+
+
+@pytest.fixture(scope="module")
+def reordered(ratings):
+    """Returns a recommender of the same shape, whose users have other indices."""
+    users, items, scores = ratings
+    return dunlin.Recommender(factors=8).fit(np.where(users == 0, 999, users), items, scores)
+
+
+def test_a_failed_save_keeps_the_earlier_model(recommender, reordered, tmp_path):
+    recommender.save(tmp_path)
+    before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (4000, limits[1]))  # Only the JSON files are smaller.
+    try:
+        for model in (reordered, reordered._model):
+            with pytest.raises(OSError, match="File too large"):
+                model.save(tmp_path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+@pytest.mark.parametrize(("name", "message"), [("names.json", "damaged"), ("recommender.npz", "another model")])
+def test_a_file_of_another_model_is_rejected(recommender, reordered, tmp_path, name, message):
+    recommender.save(tmp_path / "a")
+    reordered.save(tmp_path / "b")
+    shutil.copy(tmp_path / "b" / name, tmp_path / "a")
+    with pytest.raises((RuntimeError, ValueError), match=f"{name}.*{message}"):
+        dunlin.Recommender.load(tmp_path / "a")
+
+
+def test_saving_another_model_removes_the_files_of_a_recommender(recommender, reordered, tmp_path):
+    recommender.save(tmp_path)
+    dunlin.load(tmp_path).save(tmp_path)
+    assert len(list(tmp_path.glob("recommender.*"))) == 2
+    reordered._model.save(tmp_path)
+    assert not list(tmp_path.glob("recommender.*"))
+
+
+def test_concurrent_saves_and_loads_never_mix_two_models(recommender, reordered, ratings, tmp_path):
+    models, pairs = [recommender._model, reordered._model], (ratings[0][:50], ratings[1][:50])
+    expected = [model.predict(pairs).tolist() for model in models]
+    models[0].save(tmp_path)
+    with ThreadPoolExecutor(2) as pool:
+        saves = [pool.submit(model.save, tmp_path) for model in models * 20]
+        while not all(save.done() for save in saves):
+            with suppress(RuntimeError):  # A reader gives up after many replacements in a row.
+                assert dunlin.load(tmp_path).predict(pairs).tolist() in expected
+    assert [save.exception() for save in saves] == [None] * 40
+    assert dunlin.load(tmp_path).predict(pairs).tolist() in expected
 
 
 @pytest.fixture(scope="module")
