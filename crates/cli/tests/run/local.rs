@@ -1,6 +1,6 @@
 //! Tests of the restart and stop policies of the local and spot launchers.
 
-use crate::common::TestDir;
+use crate::common::{TIMEOUTS_VARIABLE, TestDir};
 use rustix::process::Signal;
 
 /// Returns a script in which the process that meets `condition` exits once with code 4, and all others wait
@@ -32,6 +32,17 @@ fn rank_0_is_replaced_only_with_a_coordinator() {
     let script = format!("echo $DUNLIN_COORDINATOR; {script}");
     let arguments = [&launcher[..], &["--coordinator", "shared", "--", "sh", "-c", &script]].concat();
     assert_eq!(TestDir::new().run(&arguments).assert_exit(0).out, "shared\n".repeat(3));
+}
+
+#[test]
+fn a_suspended_rank_does_not_keep_a_finished_run_alive() {
+    let launcher =
+        ["run", "-n", "2", "--min-workers", "1", "--", "sh", "-c", "test $RANK = 0 || kill -STOP $$"];
+    let output = TestDir::new()
+        .start_with_env(&launcher, &[(TIMEOUTS_VARIABLE, "child_exit_grace=0.1")])
+        .wait()
+        .assert_exit(0);
+    assert!(output.err.contains("rank 1 is suspended"), "{output}");
 }
 
 #[test]

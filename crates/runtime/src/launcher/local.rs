@@ -1,7 +1,7 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
-use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports};
+use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports, is_suspended};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
@@ -146,10 +146,10 @@ impl LocalLauncher {
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
-        let (mut has_succeeded, mut finished_at) = (false, None);
+        let (mut succeeded_at, mut finished_at) = (None, None);
         // The ranks from the oldest process to the newest. The oldest is the one that saves the result.
         let mut by_age: Vec<usize> = local_ranks.collect();
-        // The replacements that are newer than a rank that has finished, and the last error of the oldest process.
+        // The ranks that missed the end of the run, such as late replacements, and the last error of the oldest process.
         let (mut late_ranks, mut leader_error) = (BTreeSet::new(), None);
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
@@ -169,7 +169,7 @@ impl LocalLauncher {
                 let age = by_age.iter().position(|other| *other == rank).unwrap_or(0);
                 let is_leader = age == 0 && self.node_rank == 0;
                 if status.success() {
-                    has_succeeded = true;
+                    succeeded_at = Some(now);
                     if has_failover || rank == first_rank {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(by_age[age..].iter().filter(|rank| replaced.contains(*rank)));
@@ -178,7 +178,7 @@ impl LocalLauncher {
                 }
                 by_age.retain(|other| *other != rank);
                 if failure.is_some() || late_ranks.contains(&rank) {
-                    // The run has failed already, or a late replacement had nothing to join.
+                    // The run has failed already, or it finished without this rank.
                 } else if others.len() + remote_ranks < self.min_ranks
                     || (is_leader && (!has_failover || finished_at.is_some()))
                 {
@@ -201,13 +201,28 @@ impl LocalLauncher {
                     replaced.insert(rank);
                     by_age.push(rank);
                     log("starting a replacement");
-                } else if others.is_empty() && !has_succeeded {
+                } else if others.is_empty() && succeeded_at.is_none() {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
                 } else {
                     if is_leader && !is_replaceable(status) {
                         leader_error = Some((exit_code(status), now));
                     }
                     log("the other ranks continue");
+                }
+            }
+            // A suspended rank would never exit. The oldest rank of node 0 is spared, because it may have to save the result.
+            let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace)
+                && (self.node_rank > 0 || finished_at.is_some());
+            for &rank in by_age
+                .iter()
+                .skip(usize::from(self.node_rank == 0))
+                .filter(|_| is_overdue && self.tolerates_failures())
+            {
+                if ranks.process(rank).is_some_and(is_suspended) && late_ranks.insert(rank) {
+                    log_line(&format!(
+                        "dunlin: rank {rank} is suspended, and other ranks have finished; killing it"
+                    ));
+                    ranks.kill_at(rank, now);
                 }
             }
             if finished_at.is_some_and(|finished_at| now.since(finished_at) > REPLACEMENT_GRACE) {
@@ -247,6 +262,10 @@ impl LocalLauncher {
             return Err(Error::Usage(text.into()));
         }
         Ok(())
+    }
+
+    fn tolerates_failures(&self) -> bool {
+        self.min_ranks < self.ranks * self.nodes
     }
 
     fn is_built_in_model(&self) -> bool {

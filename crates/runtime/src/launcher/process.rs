@@ -3,13 +3,13 @@
 use dunlin::comm::supervisor::RestartPolicy;
 use dunlin::{Error, Result};
 use dunlin_os::process::{ignore_signal, ignores_signal, signal_on_parent_exit};
-use rustix::process::{Signal, getppid};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getppid, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -112,6 +112,12 @@ pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
     };
     let error = Command::new(program).args(arguments).exec();
     Err(Error::Usage(format!("cannot start {}: {error}", command[0])))
+}
+
+/// Returns whether a signal such as `SIGSTOP` has suspended `child`.
+pub(super) fn is_suspended(child: &Child) -> bool {
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    matches!(waitid(WaitId::Pid(Pid::from_child(child)), options), Ok(Some(_)))
 }
 
 #[cfg(test)]
