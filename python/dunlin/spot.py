@@ -366,6 +366,9 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
+        # The launcher sets this if an earlier leader was killed after training, which a callback may have ended.
+        finished_steps = env.get("DUNLIN_SPOT_FINISHED")
+        last_step = total if finished_steps is None else int(finished_steps)
         completed = run_spot_leader(
             leader,
             hooks,
@@ -376,7 +379,7 @@ def train(
             samples=samples,
             batch=global_batch,
             lanes=micro_batches,
-            steps=total,
+            steps=last_step,
             seed=seed if shuffle else None,
             dataset_digest=digest,
             layers=list(plan.profiles),
@@ -393,14 +396,14 @@ def train(
             leader_copy=has_copy,
         )
         local_state_check.finish()
-        if completed is not None and (completed >= total or hooks.has_stopped_early):
+        if completed is not None and (completed >= last_step or hooks.has_stopped_early):
             leader.check_trained_model(completed)
-            if hooks.has_stopped_early:
-                validate.finish_early(completed)
+            if completed:
+                validate.finish(completed)
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)
-    if completed < total and not hooks.has_stopped_early:
+    if completed < last_step and not hooks.has_stopped_early:
         if hooks.has_resigned:
             flush_or_discard()
             sys.exit(0)
@@ -410,7 +413,7 @@ def train(
         print_message(text)
         flush_or_discard()
         sys.exit(3)
-    if not hooks.losses:
+    if not hooks.losses and finished_steps is None:
         text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
         warnings.warn(text if total else "steps is 0, so nothing was trained", stacklevel=2)
     elif not callable(optimizer) and leader.has_optimizer_state():

@@ -114,6 +114,8 @@ class RunHooks:
                 self.log(f"resuming after step {event['step']}" if event["step"] else "starting from step 0")
             self._has_started = True
             self._layout = f" · {event['pipelines']}x{event['stages']}" if event["workers"] else ""
+        if event["event"] == "ended" and event["reason"] == "interrupted" and self.has_stopped_early:
+            event["has_stopped_early"] = True
         if not self._is_worker:
             self._launcher.send({**event, "text": text})
         if text.startswith(_WARNING_PREFIXES) and not self._verbose:

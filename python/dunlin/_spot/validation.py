@@ -92,8 +92,8 @@ class Validation:
             return None
         return self._record(step)
 
-    def finish_early(self, step: int) -> None:
-        """Validates the final weights of a run that a callback has stopped."""
+    def finish(self, step: int) -> None:
+        """Validates the final weights, unless that is done. A callback or an earlier process may have ended the run."""
         if self.interval is not None and step not in self.losses:
             self._record(step)
 

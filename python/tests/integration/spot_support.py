@@ -78,9 +78,9 @@ def assert_matches_plain(make, loss_atol=1e-5, state_rtol=1e-5, **options):
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=state_rtol, atol=1e-5)
 
 
-def launch(script, *arguments, workers=0, status=0, python=None):
+def launch(script, *arguments, workers=0, status=0, python=None, flags=()):
     """Runs a script alone, or under `dunlin spot run`. The default interpreter is `forking_python`."""
-    launcher = ["dunlin", "spot", "run", "--workers", workers, "--"] if workers else []
+    launcher = ["dunlin", "spot", "run", "--workers", workers, *flags, "--"] if workers else []
     command = [str(argument) for argument in [*launcher, python or forking_python(), script, *arguments]]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)

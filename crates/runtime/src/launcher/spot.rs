@@ -184,12 +184,11 @@ impl SpotLauncher {
                     supervisor.apply_election(is_local)?;
                 }
             }
-            if ((self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed))
-                || interrupted.swap(false, Ordering::Relaxed))
-                && !is_stopping
-            {
+            let is_ctrl_c = interrupted.swap(false, Ordering::Relaxed);
+            let is_terminated = self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed);
+            if (is_ctrl_c || is_terminated) && !is_stopping {
                 is_stopping = true;
-                supervisor.stop();
+                supervisor.stop(is_ctrl_c);
             }
             while let Some(event) = listener.as_ref().and_then(NoticeListener::next) {
                 match event {

@@ -46,6 +46,7 @@ struct Server {
     events: Vec<Value>,
     is_leader_requested: bool,
     has_had_child: bool,
+    finished_steps: Option<u64>,
 }
 
 impl LauncherSocket {
@@ -67,6 +68,7 @@ impl LauncherSocket {
             events: Vec::new(),
             is_leader_requested: false,
             has_had_child: false,
+            finished_steps: None,
         }));
         let weak = Arc::downgrade(&server);
         std::thread::spawn(move || {
@@ -101,6 +103,18 @@ impl LauncherSocket {
         std::mem::take(&mut lock(&self.server).is_leader_requested)
     }
 
+    /// Returns the number of steps with which the local leader has finished training, if it has.
+    pub(super) fn finished_steps(&self) -> Option<u64> {
+        let mut server = lock(&self.server);
+        server.receive();
+        server.finished_steps
+    }
+
+    /// Resets [`LauncherSocket::finished_steps`] for a new leader.
+    pub(super) fn forget_finish(&self) {
+        lock(&self.server).finished_steps = None;
+    }
+
     /// Returns whether any child has connected.
     pub(super) fn has_had_child(&self) -> bool {
         let mut server = lock(&self.server);
@@ -126,7 +140,13 @@ impl Server {
                     Err(error) => return error.kind() == ErrorKind::WouldBlock,
                     Ok(_) => match serde_json::from_slice::<Value>(&std::mem::take(line)) {
                         Ok(message) if message["request"] == "find_leader" => self.is_leader_requested = true,
-                        message => self.events.extend(message.ok()),
+                        Ok(event) => {
+                            if event["reason"] == "steps" || event["has_stopped_early"] == true {
+                                self.finished_steps = Some(event["step"].as_u64().unwrap_or(0));
+                            }
+                            self.events.push(event);
+                        }
+                        Err(_) => {}
                     },
                 }
             }

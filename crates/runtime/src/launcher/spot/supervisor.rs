@@ -2,6 +2,7 @@
 
 use super::SpotLauncher;
 use super::chaos::Chaos;
+use super::environment::mark_as_finished;
 use super::socket::LauncherSocket;
 use crate::console::log_line;
 use crate::launcher::process::{RESTART_POLICY, child_command, exit_code};
@@ -51,8 +52,6 @@ pub(super) struct Supervisor<'a> {
     has_failover: bool,
     /// Whether the local leader should exit once the local workers have.
     is_stepping_down: bool,
-    /// Whether all steps are done and the program is running its post-training code.
-    training_finished: bool,
     /// Whether other machines can join.
     accepts_joins: bool,
     /// The GPUs to assign, one per worker.
@@ -106,7 +105,6 @@ impl<'a> Supervisor<'a> {
             unconfirmed_restart: None,
             has_failover,
             is_stepping_down: false,
-            training_finished: false,
             accepts_joins: launcher.listen.is_some() || has_failover,
             gpus: gpus(),
             finished_workers: 0,
@@ -198,9 +196,13 @@ impl<'a> Supervisor<'a> {
         self.finished_workers > 0 || self.exit.is_some()
     }
 
+    /// Returns whether the program is running its post-training code.
+    fn has_finished_training(&self) -> bool {
+        self.socket.finished_steps().is_some()
+    }
+
     /// Processes an event from the local leader.
     pub(super) fn handle_event(&mut self, event: &Value) {
-        self.training_finished |= event["reason"] == "steps";
         let is_sender = |child: &Child| event["process"] == child.id();
         let sender =
             self.workers().into_iter().find(|slot| self.processes.process(*slot).is_some_and(is_sender));
@@ -235,7 +237,7 @@ impl<'a> Supervisor<'a> {
     /// Asks all processes to hand over their work and exit.
     pub(super) fn drain(&mut self, seconds_left: Option<f64>) {
         self.publish_notice(seconds_left);
-        if self.training_finished {
+        if self.has_finished_training() {
             return; // the remaining time is needed to save the result
         }
         self.is_stepping_down = self.has_failover;
@@ -261,7 +263,11 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Stops the run after the current step, or leaves it if the leader is on another machine.
-    pub(super) fn stop(&mut self) {
+    /// Only Ctrl-C interrupts a program that has finished training, because it may be saving the result.
+    pub(super) fn stop(&mut self, is_ctrl_c: bool) {
+        if self.has_finished_training() && !is_ctrl_c && !self.is_built_in_model {
+            return log_line("dunlin: training has finished; waiting for the program to exit");
+        }
         log_line(match self.is_leader || self.leading_worker.is_some() {
             true => "dunlin: stopping after this step; progress is saved if there is a run directory",
             false => "dunlin: leaving the run, which will continue",
@@ -279,7 +285,9 @@ impl<'a> Supervisor<'a> {
     /// the run.
     pub(super) fn poll(&mut self, now: f64, is_leaving: bool) -> Result<RunStatus> {
         self.now = Time::from_seconds(now);
-        if self.workers().is_empty() && std::mem::take(&mut self.is_stepping_down) && !self.training_finished
+        if self.workers().is_empty()
+            && std::mem::take(&mut self.is_stepping_down)
+            && !self.has_finished_training()
         {
             self.processes.signal_all(Signal::TERM);
         }
@@ -350,6 +358,12 @@ impl<'a> Supervisor<'a> {
             log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
             // Workers that had already finished must restart too.
             let count = self.worker_count() + std::mem::take(&mut self.finished_workers);
+            if let Some(steps) = self.socket.finished_steps() {
+                // The remaining workers are about to exit, but the new leader may have to repeat the last steps.
+                self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
+                self.socket.forget_finish();
+                mark_as_finished(&mut self.variables, steps);
+            }
             return self.scale_up_to(count);
         }
         self.signal_workers(Signal::TERM);

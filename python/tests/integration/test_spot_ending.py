@@ -1,0 +1,74 @@
+"""Failures and signals between the last step and the end of a script, which is when it saves its result."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from dunlin import spot
+from fork_server import forking_python
+from ports import reserve_ports
+from spot_support import classifier, launch
+
+
+def train(directory, stop_step, **options):
+    program = classifier()
+    settings = {"optimizer": program.optimizer, "global_batch": 12, "steps": 8, "out": directory / "run", **options}
+    callbacks = [lambda progress: progress.step == stop_step]
+    result = spot.train(
+        program.model, program.loss, program.data, validation=program.data, callbacks=callbacks, **settings
+    )
+    weights = [weight.tolist() for weight in program.model.parameters()]
+    return [result.steps, result.validation_losses[result.steps], weights]
+
+
+def main(directory, ending, stop_step):
+    """Trains and prints the result. The first leader then kills itself, or waits for a file before it exits."""
+    print(json.dumps(train(directory, stop_step, stages=2)), flush=True)
+    with suppress(FileExistsError):
+        (directory / "trained").touch(exist_ok=False)
+        if ending == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        wait_for(directory / "signaled")
+    (directory / "saved").touch()
+
+
+def wait_for(path):
+    deadline = time.monotonic() + 120
+    while not path.exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@pytest.mark.parametrize(("has_coordinator", "stop_step"), [(True, 0), (False, 3)])
+def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, has_coordinator, stop_step):
+    with reserve_ports() as (port,):
+        flags = [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"] * has_coordinator
+        result = launch(__file__, tmp_path, "kill", stop_step, workers=2, flags=flags)
+    first, second = result.stdout.splitlines()
+    assert first == second
+    assert (json.loads(first)[0] < 8) == bool(stop_step)
+    assert (tmp_path / "saved").exists()
+    assert "nothing was trained" not in result.stderr
+
+
+def test_sigterm_lets_a_finished_script_save(tmp_path):
+    command = ["dunlin", "spot", "run", "--workers=2", "--", forking_python(), __file__, tmp_path, "wait", "0"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
+        try:
+            wait_for(tmp_path / "trained")
+            launcher.terminate()
+            assert any("training has finished" in line for line in launcher.stderr)
+        finally:
+            (tmp_path / "signaled").touch()
+        assert launcher.wait(120) == 0
+    assert (tmp_path / "saved").exists()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
