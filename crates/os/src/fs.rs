@@ -4,6 +4,7 @@ use crate::time::{Clock, sleep};
 use rustix::io::Errno;
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +47,7 @@ impl AtomicFile {
     /// Returns the operating system's error, or an error if another writer has started in the meantime.
     pub fn commit(self) -> io::Result<()> {
         self.file.sync_all()?;
-        if !self.owns_temporary() {
+        if !is_same_file(&self.temporary, &self.file) {
             return Err(io::Error::other(
                 "another process has written it too, or deleted its temporary file",
             ));
@@ -54,17 +55,11 @@ impl AtomicFile {
         std::fs::rename(&self.temporary, &self.destination)?;
         self.destination.parent().map_or(Ok(()), sync_dir)
     }
-
-    fn owns_temporary(&self) -> bool {
-        let identity = |metadata: io::Result<Metadata>| metadata.ok().map(|file| (file.dev(), file.ino()));
-        identity(self.temporary.metadata())
-            .is_some_and(|current| Some(current) == identity(self.file.metadata()))
-    }
 }
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if self.owns_temporary() {
+        if is_same_file(&self.temporary, &self.file) {
             let _ = std::fs::remove_file(&self.temporary); // The next writer tries again.
         }
     }
@@ -86,7 +81,7 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub enum OutputFile {
     /// A regular file, which appears only when it is complete.
     Atomic(AtomicFile),
-    /// A device, a pipe or an open descriptor such as `/dev/stdout`.
+    /// A device, a pipe, an open descriptor such as `/dev/stdout`, or a file that cannot be replaced.
     Direct(File),
 }
 
@@ -96,15 +91,23 @@ impl OutputFile {
     /// # Errors
     /// Returns the operating system's error.
     pub fn create(path: &Path) -> io::Result<OutputFile> {
-        let Some(target) = regular_target(path) else {
-            // A descriptor may refer to a log that the shell has opened with `>>`.
-            return File::options().append(true).open(path).map(OutputFile::Direct);
+        let Some(target) = regular_target(path) else { return open_stream(path).map(OutputFile::Direct) };
+        let Ok(previous) = target.metadata() else {
+            return AtomicFile::create(&target).map(OutputFile::Atomic);
         };
-        let atomic = AtomicFile::create(&target)?;
-        if let Ok(previous) = target.metadata() {
-            let _ = atomic.file.set_permissions(previous.permissions()); // Some file systems have none.
+        match AtomicFile::create(&target) {
+            Ok(atomic) if atomic.file.metadata()?.dev() == previous.dev() => {
+                let _ = atomic.file.set_permissions(previous.permissions()); // Some file systems have none.
+                Ok(OutputFile::Atomic(atomic))
+            }
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
+            {
+                Err(error)
+            }
+            // The file is a mount point, or its directory is read-only.
+            _ => File::create(target).map(OutputFile::Direct),
         }
-        Ok(OutputFile::Atomic(atomic))
     }
 
     /// Writes `bytes` as the whole output.
@@ -132,6 +135,21 @@ impl OutputFile {
     pub fn commit(self) -> io::Result<()> {
         if let OutputFile::Atomic(atomic) = self { atomic.commit() } else { Ok(()) }
     }
+}
+
+/// Opens a device, a pipe or a descriptor without overwriting what the shell has redirected to it.
+fn open_stream(path: &Path) -> io::Result<File> {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+    // Only a duplicate shares the position with the later writers to standard output.
+    stdout
+        .ok()
+        .filter(|stdout| is_same_file(path, stdout))
+        .map_or_else(|| File::options().append(true).open(path), Ok)
+}
+
+fn is_same_file(path: &Path, file: &File) -> bool {
+    let identity = |metadata: io::Result<Metadata>| metadata.ok().map(|file| (file.dev(), file.ino()));
+    identity(path.metadata()).is_some_and(|current| Some(current) == identity(file.metadata()))
 }
 
 /// Follows the links from `path`, and returns their target if it is a regular file or does not exist.

@@ -1,4 +1,4 @@
-//! Tests of standard output that is full or closed.
+//! Tests of standard output that is full, closed or redirected.
 
 use crate::common::TestDir;
 use std::process::{Command, Stdio};
@@ -47,4 +47,17 @@ fn closed_pipe_exits_quietly() {
     assert!(out.contains("r.tsv: 60,000 ratings"), "{out}");
     assert_eq!(status, Some(0));
     assert!(dir.path("p/model.safetensors").exists());
+}
+
+#[test]
+fn output_to_dev_stdout_keeps_its_place_in_a_redirected_file() {
+    let dir = TestDir::new();
+    let script = "{ echo first; \"$0\" data synth:mf?n=50 --write /dev/stdout --json; echo last; } > out";
+    let status = Command::new("sh")
+        .args(["-c", script, env!("CARGO_BIN_EXE_dunlin")])
+        .current_dir(dir.root())
+        .status();
+    assert!(status.unwrap().success());
+    let summary = dir.run_line("data synth:mf?n=50 --write rows --json").assert_exit(0).out;
+    assert_eq!(dir.text("out"), format!("first\n{}{summary}last\n", dir.text("rows")));
 }

@@ -556,7 +556,7 @@ fn write_model(
 
 /// Moves the files of a model from `draft` to `out`, with the card last. A lock keeps two writers from mixing their files.
 fn move_files(mut names: Vec<String>, draft: &Path, out: &Path) -> std::io::Result<()> {
-    let directory = File::open(out)?;
+    let directory = File::open(Path::new(".").join(out))?; // An empty path is the working directory.
     // Some network file systems cannot lock a directory. The checksums still reveal a mixture.
     if let Ok(false) = lock(&directory, |waited| waited < LOCK_TIMEOUT) {
         return Err(std::io::Error::other("another process is saving a model there"));
