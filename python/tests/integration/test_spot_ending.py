@@ -45,11 +45,15 @@ def wait_for(path):
         time.sleep(0.05)
 
 
-@pytest.mark.parametrize(("has_coordinator", "stop_step"), [(True, 0), (False, 3)])
-def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, has_coordinator, stop_step):
+@pytest.fixture
+def flags(tmp_path, has_coordinator):
     with reserve_ports() as (port,):
-        flags = [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"] * has_coordinator
-        result = launch(__file__, tmp_path, "kill", stop_step, workers=2, flags=flags)
+        yield [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"] * has_coordinator
+
+
+@pytest.mark.parametrize(("has_coordinator", "stop_step"), [(True, 0), (False, 3)])
+def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, flags, stop_step):
+    result = launch(__file__, tmp_path, "kill", stop_step, workers=2, flags=flags)
     first, second = result.stdout.splitlines()
     assert first == second
     assert (json.loads(first)[0] < 8) == bool(stop_step)
@@ -57,13 +61,15 @@ def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, 
     assert "nothing was trained" not in result.stderr
 
 
-def test_sigterm_lets_a_finished_script_save(tmp_path):
-    command = ["dunlin", "spot", "run", "--workers=2", "--", forking_python(), __file__, tmp_path, "wait", "0"]
+@pytest.mark.parametrize(("has_coordinator", "stop_step"), [(False, "0"), (True, "3")])
+def test_sigterm_lets_a_finished_script_save(tmp_path, flags, stop_step):
+    script = [forking_python(), __file__, tmp_path, "wait", stop_step]
+    command = ["dunlin", "spot", "run", "--workers=2", *flags, "--", *script]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
         try:
             wait_for(tmp_path / "trained")
             launcher.terminate()
-            assert any("training has finished" in line for line in launcher.stderr)
+            assert any("training has finished" in line or "leaving the run" in line for line in launcher.stderr)
         finally:
             (tmp_path / "signaled").touch()
         assert launcher.wait(120) == 0

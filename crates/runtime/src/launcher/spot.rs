@@ -154,7 +154,7 @@ impl SpotLauncher {
         supervisor.scale_up_to(target_workers)?;
         // The time at which draining began, and whether a stop was requested.
         let (mut draining_since, mut is_stopping) = (None::<f64>, false);
-        let (mut verdict, mut has_trained) = (None::<Verdict>, false);
+        let mut verdict = None::<Verdict>;
         let code = loop {
             if self.coordinator.is_some()
                 && terminated.swap(false, Ordering::Relaxed)
@@ -186,7 +186,8 @@ impl SpotLauncher {
             }
             let is_ctrl_c = interrupted.swap(false, Ordering::Relaxed);
             let is_terminated = self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed);
-            if (is_ctrl_c || is_terminated) && !is_stopping {
+            // Ctrl-C may follow a SIGTERM that a finished program was spared.
+            if (is_ctrl_c || is_terminated) && (!is_stopping || socket.finished_steps().is_some()) {
                 is_stopping = true;
                 supervisor.stop(is_ctrl_c);
             }
@@ -219,7 +220,6 @@ impl SpotLauncher {
                 elector.iter().for_each(|elector| elector.abandon());
             }
             for event in socket.take_events() {
-                has_trained |= event["reason"] == "steps";
                 supervisor.handle_event(&event);
                 relay.forward(&event);
             }
@@ -245,7 +245,7 @@ impl SpotLauncher {
         if let Some(verdict) = verdict {
             return self.apply_verdict(verdict);
         }
-        let has_finished = has_trained && code == 0;
+        let has_finished = socket.finished_steps().is_some() && code == 0;
         if let (Some(mut campaign), Some(elector)) = (campaign, &elector) {
             campaign.stop();
             elector.release(match draining_since {

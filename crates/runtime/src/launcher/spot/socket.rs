@@ -111,7 +111,7 @@ impl LauncherSocket {
     }
 
     /// Resets [`LauncherSocket::finished_steps`] for a new leader.
-    pub(super) fn forget_finish(&self) {
+    pub(super) fn reset_finished_steps(&self) {
         lock(&self.server).finished_steps = None;
     }
 

@@ -361,7 +361,7 @@ impl<'a> Supervisor<'a> {
             if let Some(steps) = self.socket.finished_steps() {
                 // The remaining workers are about to exit, but the new leader may have to repeat the last steps.
                 self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
-                self.socket.forget_finish();
+                self.socket.reset_finished_steps();
                 mark_as_finished(&mut self.variables, steps);
             }
             return self.scale_up_to(count);
