@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -343,7 +344,7 @@ class Recommender:
         core = _core.Trained.load(path)
         if checksums is not None and not np.array_equal(checksums, _checksums(core)):
             raise ValueError(
-                f"{os.path.join(path, _ARRAYS_FILE)} belongs to another model than the one beside it; a save is in "
+                f"{os.path.join(path, _ARRAYS_FILE)} does not match the model in this directory; a save is in "
                 "progress or was interrupted, so load or save the recommender again"
             )
         loaded._model = Model(core, _data.Reader("ratings", ids))
@@ -402,5 +403,7 @@ def _check_count(n: int) -> int:
 
 
 def _checksums(core: _core.Trained) -> NDArray[np.uint64]:
-    """Returns a checksum of each table of a model."""
-    return np.array([_core.hash_bytes(core.table(name).ravel().view(np.uint8)) for name in core.tables()], np.uint64)
+    """Returns a checksum of each table of a model, and of its IDs."""
+    names = np.frombuffer(json.dumps([core.row_names(), core.column_names()]).encode(), np.uint8)
+    arrays = itertools.chain((core.table(name).ravel().view(np.uint8) for name in core.tables()), [names])
+    return np.array(list(map(_core.hash_bytes, arrays)), np.uint64)

@@ -189,7 +189,8 @@ class CliProcess:
         self._cleaner.forget()
         self._process.stdout.close()
         # Warnings from before the start of training, as about absent hosts, have no event.
-        self.record["warnings"] = list(dict.fromkeys([*self.record["warnings"], *self._logged_warnings]))
+        logged = [text for text in self._logged_warnings if text not in self._remarks()]
+        self.record["warnings"] = list(dict.fromkeys([*self.record["warnings"], *logged]))
         if self._exception is not None:
             raise self._exception
 
@@ -211,10 +212,13 @@ class CliProcess:
         elif event["event"] == "ended":
             self.record["outcome"] = event["outcome"]
 
+    def _remarks(self) -> list[str]:
+        return list(self.record["outcome"].get("data", {}).get("remarks", []))
+
     def data_warnings(self, train: str, test: str | None) -> list[str]:
         """Returns the warnings of the CLI about the training and test files, whose names are one per line."""
         train, test = (files.replace("\n", ", ") for files in (train, test or ""))
-        messages = [f"{train}: {remark}" for remark in self.record["outcome"].get("data", {}).get("remarks", [])]
+        messages = [f"{train}: {remark}" for remark in self._remarks()]
         messages += [
             line.removeprefix("dunlin: ") for line in self._stderr_lines if line.startswith(f"dunlin: {test}: ")
         ]

@@ -134,9 +134,9 @@ class Model:
     def save(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local directory that `load` and the CLI can read. It must not hold another run."""
         path = local_path(path, "path")
-        previous = _stored_checksum(path)
+        previous = _stored_checksums(path)
         self._core.save(path)
-        if _stored_checksum(path) != previous:
+        if not previous.items() <= _stored_checksums(path).items():
             for name in RECOMMENDER_FILES:
                 with suppress(FileNotFoundError):
                     os.remove(os.path.join(path, name))
@@ -150,11 +150,12 @@ class Model:
             self._core.export_onnx(local_path(path, "path"))
 
 
-def _stored_checksum(directory: str) -> str | None:
-    """Returns the checksum of the weights of the model in `directory`, if it has one."""
-    with suppress(OSError, ValueError, KeyError), open(os.path.join(directory, "model.json"), "rb") as card:
-        return str(json.load(card)["xxh3"])
-    return None
+def _stored_checksums(directory: str) -> dict[str, str]:
+    """Returns the checksums of the model in `directory`. Earlier releases stored fewer."""
+    with suppress(OSError, ValueError), open(os.path.join(directory, "model.json"), "rb") as file:
+        card = json.load(file)
+        return {key: card[key] for key in ("xxh3", "names_xxh3") if key in card}
+    return {}
 
 
 def load(path: str | PathLike[str]) -> Model:

@@ -107,7 +107,7 @@ def test_a_failed_save_keeps_the_earlier_model(recommender, reordered, tmp_path)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-@pytest.mark.parametrize(("name", "message"), [("names.json", "damaged"), ("recommender.npz", "another model")])
+@pytest.mark.parametrize(("name", "message"), [("names.json", "damaged"), ("recommender.npz", "does not match")])
 def test_a_file_of_another_model_is_rejected(recommender, reordered, tmp_path, name, message):
     recommender.save(tmp_path / "a")
     reordered.save(tmp_path / "b")
@@ -122,6 +122,17 @@ def test_saving_another_model_removes_the_files_of_a_recommender(recommender, re
     assert len(list(tmp_path.glob("recommender.*"))) == 2
     reordered._model.save(tmp_path)
     assert not list(tmp_path.glob("recommender.*"))
+
+
+def test_models_that_differ_only_in_their_ids_are_told_apart(recommender, ratings, tmp_path):
+    shifted = dunlin.Recommender(factors=8).fit(ratings[0] + 1000, *ratings[1:])
+    for name in ("a", "b"):
+        recommender.save(tmp_path / name)
+    shifted._model.save(tmp_path / "b")
+    assert not list(tmp_path.glob("b/recommender.*"))
+    shutil.copytree(tmp_path / "b", tmp_path / "a", dirs_exist_ok=True)
+    with pytest.raises(ValueError, match="does not match"):
+        dunlin.Recommender.load(tmp_path / "a")
 
 
 def test_concurrent_saves_and_loads_never_mix_two_models(recommender, reordered, ratings, tmp_path):
