@@ -175,7 +175,7 @@ fn leader_log(hosts: &[TestDir], line: &str) -> String {
 fn resuming_without_a_run_gives_a_warning_if_the_hosts_hold_different_parts() {
     for (part, has_warning) in [(0, false), (1, true)] {
         let log = leader_log(&[host(&[0], 500), host(&[part], 500)], &format!("{TRAIN} --resume"));
-        assert_eq!(log.contains("warning: no earlier run shows"), has_warning, "{log}");
+        assert_eq!(log.contains("warning: --resume found no run"), has_warning, "{log}");
     }
 }
 

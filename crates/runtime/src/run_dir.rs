@@ -238,7 +238,7 @@ fn warn_about_lost_test_files(out: &Path, run: &Run, count: usize) {
         && let Some(previous_count) = previous.test_files.filter(|previous_count| *previous_count > count)
     {
         log_line(&format!(
-            "dunlin: warning: {} has {}, but had {previous_count} before the resume, so the test metrics are not comparable",
+            "dunlin: warning: {} has {}, but had {previous_count} before the resume, so the test metrics may not be comparable",
             file_list(test),
             plural(count, "file")
         ));

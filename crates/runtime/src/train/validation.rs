@@ -115,7 +115,7 @@ impl Validation {
         } else {
             // A launcher that sets the environment starts the same ranks for every attempt.
             (run.resume && run.cluster != "env" && files.has_no_complete_host()).then(|| {
-                format!("no earlier run shows whether all parts are present, so the dataset consists of the {found} on these hosts")
+                format!("--resume found no run, so a new one starts with the {found} on these hosts; check that no host is missing")
             })
         })
     }
