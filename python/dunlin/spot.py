@@ -369,6 +369,12 @@ def train(
         # The launcher sets this if an earlier leader was killed after training, which a callback may have ended.
         finished_steps = env.get("DUNLIN_SPOT_FINISHED")
         last_step = total if finished_steps is None else int(finished_steps)
+        if finished_steps is not None and callbacks:
+            warnings.warn(
+                "the script was restarted after training, so its callbacks have lost what they kept in variables, such "
+                "as the best weights; keep that in files",
+                stacklevel=2,
+            )
         completed = run_spot_leader(
             leader,
             hooks,

@@ -58,6 +58,7 @@ def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, 
     assert first == second
     assert (json.loads(first)[0] < 8) == bool(stop_step)
     assert (tmp_path / "saved").exists()
+    assert "its callbacks have lost what they kept" in result.stderr
     assert "nothing was trained" not in result.stderr
 
 
