@@ -10,6 +10,8 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+from contextlib import suppress
+from pathlib import Path
 from threading import current_thread
 from typing import Any, ClassVar, NoReturn
 
@@ -47,6 +49,16 @@ def _warn_if_restarted() -> None:
         )
 
 
+def _mark_as_final_leader(is_final_leader: bool) -> None:
+    """Tell `dunlin run` whether only this process can save the result, so that its failure must fail the job."""
+    if path := os.environ.get("DUNLIN_FINAL_LEADER_FILE"):
+        with suppress(OSError):
+            if is_final_leader:
+                Path(path).touch()
+            else:
+                Path(path).unlink()
+
+
 class Session:
     """The state that all joined models of a process share. It has no strategy while the process is alone."""
 
@@ -67,6 +79,7 @@ class Session:
         #: The description of the first model and the options, with which late joiners must agree.
         self._setup: list[str] = []
         self._was_leader = True
+        _mark_as_final_leader(False)
         group = Group.connect(options, self._take_snapshot)
         if group is None:
             if (size := replica.torch_world_size()) > 1:
@@ -190,6 +203,8 @@ class Session:
             strategy.models_changed()
             if is_last:
                 self._close()
+        if is_last:
+            _mark_as_final_leader(self.is_leader)
 
     @property
     def _is_distributed(self) -> bool:

@@ -36,13 +36,19 @@ fn rank_0_is_replaced_only_with_a_coordinator() {
 
 #[test]
 fn a_suspended_rank_does_not_keep_a_finished_run_alive() {
-    let launcher =
-        ["run", "-n", "2", "--min-workers", "1", "--", "sh", "-c", "test $RANK = 0 || kill -STOP $$"];
-    let output = TestDir::new()
-        .start_with_env(&launcher, &[(TIMEOUTS_VARIABLE, "child_exit_grace=0.1")])
-        .wait()
-        .assert_exit(0);
-    assert!(output.err.contains("rank 1 is suspended"), "{output}");
+    // In the second case, rank 1 has taken over from rank 0.
+    for (rank, flags) in [(1, &[][..]), (0, &["--coordinator", "shared"])] {
+        let script =
+            format!("test $RANK != {rank} || kill -STOP $$; touch ${{DUNLIN_FINAL_LEADER_FILE:-unused}}");
+        let arguments =
+            [&["run", "-n", "2", "--min-workers", "1"], flags, &["--", "sh", "-c", &script]].concat();
+        let dir = TestDir::new();
+        let output = dir
+            .start_with_env(&arguments, &[(TIMEOUTS_VARIABLE, "child_exit_grace=0.1")])
+            .wait()
+            .assert_exit(0);
+        assert!(output.err.contains(&format!("rank {rank} is suspended")), "{output}");
+    }
 }
 
 #[test]

@@ -8,8 +8,10 @@ use crate::timeouts::Timeouts;
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
 use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
+use dunlin_os::temp_dir::TempDir;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,6 +24,9 @@ const SAVE_GRACE: Duration = Duration::from_secs(300);
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The variable with the URL of the coordinator through which `dunlin.join` elects its leader.
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
+/// The variable with the path of a file that a rank creates if it leaves `dunlin.join` as the leader. No other rank can
+/// then take over, so only that one saves the result.
+const FINAL_LEADER_VARIABLE: &str = "DUNLIN_FINAL_LEADER_FILE";
 
 /// The launcher of several ranks on this machine.
 #[derive(Clone, Debug)]
@@ -63,6 +68,18 @@ struct Attempt<'a> {
     restarts: u32,
     /// The ports for `torch.distributed` and `dunlin.join`. The second is higher, because workers listen above it.
     ports: [u16; 2],
+    /// With failover, the directory for the files of [`FINAL_LEADER_VARIABLE`].
+    markers: Option<TempDir>,
+}
+
+impl Attempt<'_> {
+    fn marker(&self, rank: usize) -> Option<PathBuf> {
+        self.markers.as_ref().map(|markers| markers.path().join(rank.to_string()))
+    }
+
+    fn is_final_leader(&self, rank: usize) -> bool {
+        self.marker(rank).is_some_and(|marker| marker.exists())
+    }
 }
 
 /// The requests to stop the run: signals and preemption notices.
@@ -128,8 +145,9 @@ impl LocalLauncher {
         });
         let mut restarts = 0;
         loop {
-            let code =
-                self.supervise(&Attempt { run_id: &run_id, restarts, ports: find_ports()? }, &mut requests)?;
+            let markers = self.has_failover().then(|| TempDir::new("run")).transpose()?;
+            let attempt = Attempt { run_id: &run_id, restarts, ports: find_ports()?, markers };
+            let code = self.supervise(&attempt, &mut requests)?;
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }
@@ -146,7 +164,7 @@ impl LocalLauncher {
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
-        let (mut succeeded_at, mut finished_at) = (None, None);
+        let (mut succeeded_at, mut finished_at, mut is_saved) = (None, None, false);
         // The ranks from the oldest process to the newest. The oldest is the one that saves the result.
         let mut by_age: Vec<usize> = local_ranks.collect();
         // The ranks that missed the end of the run, such as late replacements, and the last error of the oldest process.
@@ -170,7 +188,8 @@ impl LocalLauncher {
                 let is_leader = age == 0 && self.node_rank == 0;
                 if status.success() {
                     succeeded_at = Some(now);
-                    if has_failover || rank == first_rank {
+                    is_saved |= attempt.is_final_leader(rank);
+                    if has_failover || rank == 0 || self.node_rank > 0 {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(by_age[age..].iter().filter(|rank| replaced.contains(*rank)));
                     }
@@ -180,7 +199,8 @@ impl LocalLauncher {
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
                 } else if others.len() + remote_ranks < self.min_ranks
-                    || (is_leader && (!has_failover || finished_at.is_some()))
+                    || attempt.is_final_leader(rank)
+                    || (is_leader && !is_saved && (!has_failover || finished_at.is_some()))
                 {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
@@ -210,14 +230,12 @@ impl LocalLauncher {
                     log("the other ranks continue");
                 }
             }
-            // A suspended rank would never exit. The oldest rank of node 0 is spared, because it may have to save the result.
+            // A suspended rank would never exit, but one that may still have to save the result is spared.
             let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace)
-                && (self.node_rank > 0 || finished_at.is_some());
-            for &rank in by_age
-                .iter()
-                .skip(usize::from(self.node_rank == 0))
-                .filter(|_| is_overdue && self.tolerates_failures())
-            {
+                && finished_at.is_some()
+                && self.tolerates_failures();
+            let candidates = by_age.iter().skip(usize::from(self.node_rank == 0 && !is_saved));
+            for &rank in candidates.filter(|rank| is_overdue && !attempt.is_final_leader(**rank)) {
                 if ranks.process(rank).is_some_and(is_suspended) && late_ranks.insert(rank) {
                     log_line(&format!(
                         "dunlin: rank {rank} is suspended, and other ranks have finished; killing it"
@@ -317,6 +335,7 @@ impl LocalLauncher {
             .env("TORCHELASTIC_USE_AGENT_STORE", "False")
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
+        command.envs(attempt.marker(rank).map(|marker| (FINAL_LEADER_VARIABLE, marker)));
         if is_replacement {
             // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
             command.env("DUNLIN_REPLACEMENT", "1");
