@@ -46,5 +46,5 @@ pub use bucket::mock;
 pub use commit_log::{CommitLog, Record};
 pub use event_file::EventFile;
 pub use process_local::ProcessLocal;
-pub use run::{Checkpoint, RunReader, RunWriter, Series, Staged, Takeover};
+pub use run::{Checkpoint, RunReader, RunWriter, Series, Staged, Takeover, move_files};
 pub use store::{Storage, Store};

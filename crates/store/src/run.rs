@@ -17,6 +17,7 @@ mod install;
 mod reader;
 mod writer;
 
+pub use install::move_files;
 pub use reader::{Checkpoint, RunReader};
 pub use writer::{RunWriter, Staged, Takeover};
 

@@ -11,10 +11,10 @@ use crate::table::io::{self, TablesReader, write_atomically};
 use crate::table::{Params, Replica, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result, Sums};
-use dunlin_os::fs::{AtomicFile, lock, sync_dir};
+use dunlin_os::fs::{AtomicFile, lock};
 use dunlin_os::temp_dir::TempDir;
 use dunlin_os::time::sleep;
-use dunlin_store::{RunReader, Storage as _, Store};
+use dunlin_store::{RunReader, Storage as _, move_files};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -247,8 +247,8 @@ impl SavedModel {
             Some(&self.params),
             Some(&*self.algorithm),
         )?;
-        let names = Store::open(draft.path())?.list("")?;
-        move_files(names, draft.path(), out).map_err(io::cannot_write(out))
+        let _lock = lock_directory(out).map_err(io::cannot_write(out))?;
+        move_files(draft.path(), out, CARD)
     }
 
     /// Returns the names and contents of the files that [`SavedModel::from_files`] needs, for storage outside
@@ -554,16 +554,14 @@ fn write_model(
     write_atomically(&out.join(CARD), &card.to_json(CardAdditions { parent, names_xxh3 })?)
 }
 
-/// Moves the files of a model from `draft` to `out`, with the card last. A lock keeps two writers from mixing their files.
-fn move_files(mut names: Vec<String>, draft: &Path, out: &Path) -> std::io::Result<()> {
+/// Locks `out` until the result is dropped, which keeps two writers from mixing their files.
+fn lock_directory(out: &Path) -> std::io::Result<File> {
     let directory = File::open(Path::new(".").join(out))?; // An empty path is the working directory.
     // Some network file systems cannot lock a directory. The checksums still reveal a mixture.
     if let Ok(false) = lock(&directory, |waited| waited < LOCK_TIMEOUT) {
         return Err(std::io::Error::other("another process is saving a model there"));
     }
-    names.sort_by_key(|name| name == CARD);
-    names.iter().try_for_each(|name| std::fs::rename(draft.join(name), out.join(name)))?;
-    sync_dir(out)
+    Ok(directory)
 }
 
 /// Compares the checksum of the file `path` with the one in the card, which older releases may have omitted.

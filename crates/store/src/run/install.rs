@@ -73,14 +73,7 @@ impl Workspace {
 
     /// Moves the files of the group `id` into place, with `main` last.
     pub(super) fn install_files(&self, id: &Id, main: &str) -> Result<()> {
-        let mut names = Store::open(self.staged(id))?.list("")?;
-        names.sort_by_key(|name| name == main);
-        for name in names {
-            let destination = self.parent.join(&name);
-            std::fs::rename(self.staged(id).join(name), &destination)
-                .map_err(cannot("write", &destination))?;
-        }
-        sync_dir(&self.parent).map_err(cannot("write", &self.parent))
+        move_files(&self.staged(id), &self.parent, main)
     }
 
     /// Moves `name` into the workspace, so that a partly deleted directory is never visible.
@@ -98,6 +91,20 @@ impl Workspace {
     pub(super) fn delete(self) {
         let _ = std::fs::remove_dir_all(self.path()); // The next leader deletes what remains.
     }
+}
+
+/// Durably moves all files of the local directory `from` into `to`, with `main` last.
+///
+/// # Errors
+/// Returns an I/O error that names the path.
+pub fn move_files(from: &Path, to: &Path, main: &str) -> Result<()> {
+    let mut names = Store::open(from)?.list("")?;
+    names.sort_by_key(|name| name == main);
+    for name in names {
+        let destination = to.join(&name);
+        std::fs::rename(from.join(name), &destination).map_err(cannot("write", &destination))?;
+    }
+    sync_dir(to).map_err(cannot("write", to))
 }
 
 fn rename_if_exists(from: &Path, to: &Path) -> Result<bool> {
