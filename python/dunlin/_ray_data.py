@@ -12,7 +12,6 @@ import signal
 import warnings
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from typing import Any
 
 import ray
@@ -204,6 +203,19 @@ def _start_actors(
             ray.kill(rank)  # Otherwise, Ray keeps trying to restart it.
 
 
+def _compute_blocks(datasets: dict[str, Any], timeout: float) -> dict[str, list[tuple[int, Any]]]:
+    """Returns the index of each Arrow block of the `datasets` and a reference to it, once all exist."""
+    # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
+    blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
+    # So do the tasks that convert pandas blocks, which `to_arrow_refs` only submits.
+    pending = list({block for indexed in blocks.values() for _, block in indexed})
+    while pending:
+        converted, pending = ray.wait(pending, num_returns=len(pending), timeout=timeout, fetch_local=False)
+        if not converted:
+            raise RuntimeError(f"Ray converted no block in {timeout:g} seconds; free a CPU, or raise placement_timeout")
+    return blocks
+
+
 def fit(
     datasets: dict[str, Any],
     arguments: list[str],
@@ -215,15 +227,31 @@ def fit(
     timeout: float,
 ) -> Result:
     """Runs the CLI with `arguments` on the training and test `datasets`. Block i goes to rank i modulo `workers`."""
-    # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
-    blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
-    # So do the tasks that convert pandas blocks, which `to_arrow_refs` only submits.
-    pending = list({block for indexed in blocks.values() for _, block in indexed})
-    while pending:
-        converted, pending = ray.wait(pending, num_returns=len(pending), timeout=timeout, fetch_local=False)
-        if not converted:
-            raise RuntimeError(f"Ray converted no block in {timeout:g} seconds; free a CPU, or raise placement_timeout")
-    attempt = partial(_run_actors, blocks, arguments, workers, token, out, resume, verbose, timeout)
+    blocks = _compute_blocks(datasets, timeout)
+    restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
+
+    def attempt() -> Result:
+        try:
+            with _start_actors(blocks, restarts, timeout) as (ranks, calls):
+                calls += [rank.write.remote() for rank in ranks]
+                ray.get(calls)
+                variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
+                runs = [
+                    ranks[rank].train.remote(
+                        restarts[rank], arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
+                    )
+                    for rank in range(workers)
+                ]
+                calls += runs[1:]
+                # Rank 0 recovers from the failure of another rank, or reports it.
+                result: Result = ray.get(runs[0])
+        except ray.exceptions.RayTaskError as error:
+            # Ray replaces the `KeyboardInterrupt` of an interrupted run.
+            if isinstance(error.cause, ray.exceptions.TaskCancelledError):
+                raise KeyboardInterrupt("the run was interrupted by a signal to one of its ranks") from None
+            raise error.cause from None
+        return result
+
     for _ in range(_MAX_RESTARTS):
         try:
             return attempt()
@@ -232,36 +260,3 @@ def fit(
                 raise
         warnings.warn("a rank failed before its blocks had a copy; restarting all ranks", RuntimeWarning, stacklevel=1)
     return attempt()
-
-
-def _run_actors(
-    blocks: dict[str, list[tuple[int, Any]]],
-    arguments: list[str],
-    workers: int,
-    token: dict[str, str],
-    out: str | None,
-    resume: bool,
-    verbose: bool,
-    timeout: float,
-) -> Result:
-    restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
-    try:
-        with _start_actors(blocks, restarts, timeout) as (ranks, calls):
-            calls += [rank.write.remote() for rank in ranks]
-            ray.get(calls)
-            variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
-            runs = [
-                ranks[rank].train.remote(
-                    restarts[rank], arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
-                )
-                for rank in range(workers)
-            ]
-            calls += runs[1:]
-            # Rank 0 recovers from the failure of another rank, or reports it.
-            result: Result = ray.get(runs[0])
-    except ray.exceptions.RayTaskError as error:
-        # Ray replaces the `KeyboardInterrupt` of an interrupted run.
-        if isinstance(error.cause, ray.exceptions.TaskCancelledError):
-            raise KeyboardInterrupt("the run was interrupted by a signal to one of its ranks") from None
-        raise error.cause from None
-    return result

@@ -189,7 +189,8 @@ class CliProcess:
         self._cleaner.forget()
         self._process.stdout.close()
         # Warnings from before the start of training, as about absent hosts, have no event.
-        logged = [text for text in self._logged_warnings if text not in self._remarks()]
+        remarks = self._remarks()
+        logged = [text for text in self._logged_warnings if text not in remarks]
         self.record["warnings"] = list(dict.fromkeys([*self.record["warnings"], *logged]))
         if self._exception is not None:
             raise self._exception
