@@ -497,14 +497,30 @@ mod tests {
     use super::*;
     use crate::testing::TestDir;
 
+    fn open_undivided(files: &[String]) -> Splits<'_> {
+        let mut replay = Replay::new(|_| Input::open(&files[0]));
+        replay.files = files;
+        Splits::undivided(replay.open(None, None).unwrap(), replay)
+    }
+
+    #[test]
+    fn an_undivided_file_that_changes_while_it_is_parsed_is_reported() {
+        let directory = TestDir::with_files(&[("rows.csv", "1,2\n")]);
+        let files = [directory.path("rows.csv")];
+        for is_changed in [false, true] {
+            let mut splits = open_undivided(&files);
+            let change = || std::fs::write(&files[0], "1,2\n3,4\n").unwrap();
+            splits.parse(|_, _, _| Ok(is_changed.then(change))).unwrap();
+            assert_eq!(splits.encoding.remarks.concat().contains("changed while"), is_changed);
+        }
+    }
+
     #[test]
     fn an_undivided_file_that_changes_after_it_is_opened_is_reported() {
         let directory = TestDir::with_files(&[("rows.csv", "1,2\n")]);
         let files = [directory.path("rows.csv")];
         for is_changed in [false, true] {
-            let mut replay = Replay::new(|_| Input::open(&files[0]));
-            replay.files = &files;
-            let mut splits = Splits::undivided(replay.open(None, None).unwrap(), replay);
+            let mut splits = open_undivided(&files);
             if is_changed {
                 std::fs::write(&files[0], "1,2\n3,4\n").unwrap();
             }
