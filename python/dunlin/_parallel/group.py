@@ -21,6 +21,7 @@ from .._messages import translate
 from .._worker_log import waiting
 from . import forks, stalls
 from .background import BackgroundThread
+from .launcher import report_leader
 
 T = TypeVar("T")
 
@@ -159,10 +160,11 @@ class Group:
         """Read the membership, which any communication may have changed."""
         # Each view is one membership: the step from which it applies, and its ranks.
         step, views = self.member.views()
+        failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
         if self.generation != len(views):
             self.generation = len(views)
             self.watchdog.introduce()
-        failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
+            report_leader(self.ordinal, self.rank, self.leader)
         for rank in failed if self.rank == self.leader else []:
             _LOG.warning("%s: %s %d %s", self.name, self.rank_name, rank, self.failure_consequence)
         self.has_had_peers = any(len(members) > 1 for _, members in views)

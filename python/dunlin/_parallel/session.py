@@ -10,8 +10,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-from contextlib import suppress
-from pathlib import Path
 from threading import current_thread
 from typing import Any, ClassVar, NoReturn
 
@@ -24,6 +22,7 @@ from . import averaging, consistency, dataset_summary, replica, state
 from .allreduce import AllReduce
 from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
+from .launcher import report_leader
 from .sampler import Cursor, Epoch, Sampler
 from .strategy import Strategy
 
@@ -49,16 +48,6 @@ def _warn_if_restarted() -> None:
         )
 
 
-def _mark_as_final_leader(is_final_leader: bool) -> None:
-    """Tell `dunlin run` whether only this process can save the result, so that its failure must fail the job."""
-    if path := os.environ.get("DUNLIN_FINAL_LEADER_FILE"):
-        with suppress(OSError):
-            if is_final_leader:
-                Path(path).touch()
-            else:
-                Path(path).unlink()
-
-
 class Session:
     """The state that all joined models of a process share. It has no strategy while the process is alone."""
 
@@ -79,7 +68,6 @@ class Session:
         #: The description of the first model and the options, with which late joiners must agree.
         self._setup: list[str] = []
         self._was_leader = True
-        _mark_as_final_leader(False)
         group = Group.connect(options, self._take_snapshot)
         if group is None:
             if (size := replica.torch_world_size()) > 1:
@@ -204,7 +192,7 @@ class Session:
             if is_last:
                 self._close()
         if is_last:
-            _mark_as_final_leader(self.is_leader)
+            report_leader(strategy.group.ordinal, strategy.group.rank, strategy.group.leader, has_left=True)
 
     @property
     def _is_distributed(self) -> bool:

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import dunlin
+import pytest
 import torch
 from fork_server import forking_python
 
@@ -14,7 +15,8 @@ from fork_server import forking_python
 def main():
     model = torch.nn.Linear(2, 1)
     flock = dunlin.join(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    flock.leave()
+    if "LEAVES" in os.environ:
+        flock.leave()
     if flock.is_leader:
         os.kill(os.getpid(), signal.SIGKILL)
     # The other process is still running when the launcher notices the failure.
@@ -23,7 +25,10 @@ def main():
         time.sleep(0.05)
 
 
-def test_the_job_fails_although_another_process_remains(tmp_path):
+@pytest.mark.parametrize("leaves", [True, False])
+def test_the_job_fails_although_another_process_remains(tmp_path, monkeypatch, leaves):
+    if leaves:
+        monkeypatch.setenv("LEAVES", "1")
     flags = ["-n", "2", "--min-workers=1", f"--coordinator={(tmp_path / 'election').as_uri()}"]
     with (tmp_path / "log").open("w") as log:
         command = ["dunlin", "run", *flags, "--", forking_python(), __file__]

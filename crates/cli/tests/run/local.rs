@@ -12,6 +12,12 @@ fn evicted_once(condition: &str) -> String {
     )
 }
 
+/// Returns a command with which a process reports that it has `rank` in a group whose leader is rank 1.
+fn report_rank_1_as_leader(rank: &str) -> String {
+    let report = r#"{"group": 0, "rank": %s, "leader": 1, "has_left": false}"#;
+    format!("printf '{report}' {rank} > ${{DUNLIN_LEADER_REPORT_FILE:-unused}}")
+}
+
 #[test]
 fn evicted_workers_are_replaced() {
     for (launcher, condition) in
@@ -29,7 +35,7 @@ fn rank_0_is_replaced_only_with_a_coordinator() {
     let (launcher, script) =
         (["run", "-n", "2", "--min-workers", "1", "--replace"], evicted_once("$RANK = 0"));
     TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", &script]].concat()).assert_exit(4);
-    let script = format!("echo $DUNLIN_COORDINATOR; {script}");
+    let script = format!("echo $DUNLIN_COORDINATOR; {script}; {}", report_rank_1_as_leader("$((2 - RANK))"));
     let arguments = [&launcher[..], &["--coordinator", "shared", "--", "sh", "-c", &script]].concat();
     assert_eq!(TestDir::new().run(&arguments).assert_exit(0).out, "shared\n".repeat(3));
 }
@@ -38,8 +44,7 @@ fn rank_0_is_replaced_only_with_a_coordinator() {
 fn a_suspended_rank_does_not_keep_a_finished_run_alive() {
     // In the second case, rank 1 has taken over from rank 0.
     for (rank, flags) in [(1, &[][..]), (0, &["--coordinator", "shared"])] {
-        let script =
-            format!("test $RANK != {rank} || kill -STOP $$; touch ${{DUNLIN_FINAL_LEADER_FILE:-unused}}");
+        let script = format!("test $RANK != {rank} || kill -STOP $$; {}", report_rank_1_as_leader("$RANK"));
         let arguments =
             [&["run", "-n", "2", "--min-workers", "1"], flags, &["--", "sh", "-c", &script]].concat();
         let dir = TestDir::new();
@@ -63,13 +68,23 @@ fn children_save_when_the_terminal_closes() {
 }
 
 #[test]
-fn a_leader_that_fails_after_training_fails_the_run() {
-    for script in [
+fn a_leader_that_fails_without_a_successor_fails_the_run() {
+    let wait_for_exit = "until grep -q exited .*.err; do sleep 0.05; done";
+    let report = report_rank_1_as_leader("$RANK");
+    for (script, code) in [
         // The leader fails while the other rank is shutting down, or after it has finished.
-        "test $RANK = 1 || exit 9; until grep -q 'status: 9' .*.err; do sleep 0.05; done",
-        "test $RANK = 0 || exec touch finished; until test -e finished; do sleep 0.05; done; exit 9",
+        (format!("test $RANK = 1 || exit 9; {wait_for_exit}"), 9),
+        (format!("test $RANK = 1 || kill -KILL $$; {wait_for_exit}"), 137),
+        (
+            "test $RANK = 0 || exec touch finished; until test -e finished; do sleep 0.05; done; exit 9"
+                .into(),
+            9,
+        ),
+        (format!("{report}; test $RANK = 0 || exit 9; {wait_for_exit}"), 9),
+        // The other rank takes over.
+        (format!("test $RANK = 1 || exit 9; {wait_for_exit}; {report}"), 0),
     ] {
         let launcher = ["run", "-n", "2", "--min-workers", "1", "--coordinator", "shared"];
-        TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", script]].concat()).assert_exit(9);
+        TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", &script]].concat()).assert_exit(code);
     }
 }

@@ -1,6 +1,8 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
+mod leader;
+
 use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports, is_suspended};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
@@ -8,7 +10,7 @@ use crate::timeouts::Timeouts;
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
 use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
-use dunlin_os::temp_dir::TempDir;
+use leader::LeaderTracker;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -24,9 +26,8 @@ const SAVE_GRACE: Duration = Duration::from_secs(300);
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The variable with the URL of the coordinator through which `dunlin.join` elects its leader.
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
-/// The variable with the path of a file that a rank creates if it leaves `dunlin.join` as the leader. No other rank can
-/// then take over, so only that one saves the result.
-const FINAL_LEADER_VARIABLE: &str = "DUNLIN_FINAL_LEADER_FILE";
+/// The variable with the file in which a process of `dunlin.join` reports the leader.
+const LEADER_REPORT_VARIABLE: &str = "DUNLIN_LEADER_REPORT_FILE";
 
 /// The launcher of several ranks on this machine.
 #[derive(Clone, Debug)]
@@ -68,18 +69,6 @@ struct Attempt<'a> {
     restarts: u32,
     /// The ports for `torch.distributed` and `dunlin.join`. The second is higher, because workers listen above it.
     ports: [u16; 2],
-    /// With failover, the directory for the files of [`FINAL_LEADER_VARIABLE`].
-    markers: Option<TempDir>,
-}
-
-impl Attempt<'_> {
-    fn marker(&self, rank: usize) -> Option<PathBuf> {
-        self.markers.as_ref().map(|markers| markers.path().join(rank.to_string()))
-    }
-
-    fn is_final_leader(&self, rank: usize) -> bool {
-        self.marker(rank).is_some_and(|marker| marker.exists())
-    }
 }
 
 /// The requests to stop the run: signals and preemption notices.
@@ -145,8 +134,7 @@ impl LocalLauncher {
         });
         let mut restarts = 0;
         loop {
-            let markers = self.has_failover().then(|| TempDir::new("run")).transpose()?;
-            let attempt = Attempt { run_id: &run_id, restarts, ports: find_ports()?, markers };
+            let attempt = Attempt { run_id: &run_id, restarts, ports: find_ports()? };
             let code = self.supervise(&attempt, &mut requests)?;
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
@@ -164,15 +152,16 @@ impl LocalLauncher {
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
-        let (mut succeeded_at, mut finished_at, mut is_saved) = (None, None, false);
-        // The ranks from the oldest process to the newest. The oldest is the one that saves the result.
-        let mut by_age: Vec<usize> = local_ranks.collect();
-        // The ranks that missed the end of the run, such as late replacements, and the last error of the oldest process.
-        let (mut late_ranks, mut leader_error) = (BTreeSet::new(), None);
+        let (mut succeeded_at, mut finished_at) = (None, None);
+        let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover)?;
+        // The ranks that may have missed the end of the run, such as late replacements.
+        let mut late_ranks = BTreeSet::new();
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
-            ranks.apply(now, |rank| self.spawn(rank, attempt, replaced.contains(&rank)))?;
+            ranks.apply(now, |rank| {
+                self.spawn(rank, attempt, leader.report_file(rank), replaced.contains(&rank))
+            })?;
             sleep(Duration::from_millis(10));
             if requests.take_termination() {
                 ranks.signal_all(Signal::TERM);
@@ -184,24 +173,18 @@ impl LocalLauncher {
                 let log = |consequence: &str| {
                     log_line(&format!("dunlin: rank {rank} exited ({status}); {consequence}"));
                 };
-                let age = by_age.iter().position(|other| *other == rank).unwrap_or(0);
-                let is_leader = age == 0 && self.node_rank == 0;
+                let was_last_leader = leader.record_exit(rank, exit_code(status));
                 if status.success() {
                     succeeded_at = Some(now);
-                    is_saved |= attempt.is_final_leader(rank);
                     if has_failover || rank == 0 || self.node_rank > 0 {
                         finished_at.get_or_insert(now);
-                        late_ranks.extend(by_age[age..].iter().filter(|rank| replaced.contains(*rank)));
+                        late_ranks.extend(&replaced);
                     }
                     continue;
                 }
-                by_age.retain(|other| *other != rank);
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
-                } else if others.len() + remote_ranks < self.min_ranks
-                    || attempt.is_final_leader(rank)
-                    || (is_leader && !is_saved && (!has_failover || finished_at.is_some()))
-                {
+                } else if was_last_leader || others.len() + remote_ranks < self.min_ranks {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
                     }
@@ -219,37 +202,42 @@ impl LocalLauncher {
                     && ranks.restart(rank, now).is_some()
                 {
                     replaced.insert(rank);
-                    by_age.push(rank);
                     log("starting a replacement");
                 } else if others.is_empty() && succeeded_at.is_none() {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
                 } else {
-                    if is_leader && !is_replaceable(status) {
-                        leader_error = Some((exit_code(status), now));
-                    }
                     log("the other ranks continue");
                 }
             }
-            // A suspended rank would never exit, but one that may still have to save the result is spared.
-            let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace)
-                && finished_at.is_some()
-                && self.tolerates_failures();
-            let candidates = by_age.iter().skip(usize::from(self.node_rank == 0 && !is_saved));
-            for &rank in candidates.filter(|rank| is_overdue && !attempt.is_final_leader(**rank)) {
-                if ranks.process(rank).is_some_and(is_suspended) && late_ranks.insert(rank) {
+            if finished_at.is_none() {
+                continue;
+            }
+            // The leader is spared, because it may still have to save the result.
+            let spared = leader.rank();
+            let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace);
+            for rank in local_ranks.clone().filter(|rank| Some(*rank) != spared) {
+                // A suspended rank would never exit.
+                let is_stuck =
+                    is_overdue && self.tolerates_failures() && ranks.process(rank).is_some_and(is_suspended);
+                if is_stuck && late_ranks.insert(rank) {
                     log_line(&format!(
                         "dunlin: rank {rank} is suspended, and other ranks have finished; killing it"
                     ));
                     ranks.kill_at(rank, now);
                 }
-            }
-            if finished_at.is_some_and(|finished_at| now.since(finished_at) > REPLACEMENT_GRACE) {
-                late_ranks.iter().for_each(|rank| ranks.stop(*rank, now + exit_grace));
+                if late_ranks.contains(&rank)
+                    && finished_at.is_some_and(|finished_at| now.since(finished_at) > REPLACEMENT_GRACE)
+                {
+                    ranks.stop(rank, now + exit_grace);
+                }
             }
         }
-        // If the others were only shutting down, the leader failed after training, for example while it was saving.
-        let failed_at_end = leader_error.filter(|(_, failed_at)| clock.now().since(*failed_at) < exit_grace);
-        Ok(failure.or(failed_at_end.map(|(code, _)| code)).unwrap_or(0))
+        if failure.is_none() && leader.failure().is_some() {
+            log_line(
+                "dunlin: the leader failed, and no other rank took over, so the result may not have been saved",
+            );
+        }
+        Ok(failure.or(leader.failure()).unwrap_or(0))
     }
 
     fn validate(&self) -> Result<()> {
@@ -297,7 +285,13 @@ impl LocalLauncher {
     }
 
     /// Starts the process with the global `rank`.
-    fn spawn(&self, rank: usize, attempt: &Attempt, is_replacement: bool) -> Result<Child> {
+    fn spawn(
+        &self,
+        rank: usize,
+        attempt: &Attempt,
+        report_file: Option<PathBuf>,
+        is_replacement: bool,
+    ) -> Result<Child> {
         let mut command = child_command(&self.command)?;
         for (name, value) in [
             ("RANK", rank),
@@ -335,7 +329,7 @@ impl LocalLauncher {
             .env("TORCHELASTIC_USE_AGENT_STORE", "False")
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
-        command.envs(attempt.marker(rank).map(|marker| (FINAL_LEADER_VARIABLE, marker)));
+        command.envs(report_file.map(|file| (LEADER_REPORT_VARIABLE, file)));
         if is_replacement {
             // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
             command.env("DUNLIN_REPLACEMENT", "1");
