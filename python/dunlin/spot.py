@@ -400,6 +400,7 @@ def train(
             out=run_directory,
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
             leader_copy=has_copy,
+            was_finished=finished_steps is not None,
         )
         local_state_check.finish()
         if completed is not None and (completed >= last_step or hooks.has_stopped_early):

@@ -99,7 +99,7 @@ pub fn run_leader(
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<Option<u64>> {
-    run_tensor_leader(config, planner, &mut HostModel(model), hooks, LeaderCopy::Keep)
+    run_tensor_leader(config, planner, &mut HostModel(model), hooks, LeaderCopy::Keep, false)
 }
 
 /// Whether the leader trains a copy of the model.
@@ -116,6 +116,9 @@ pub enum LeaderCopy {
 
 /// Like [`run_leader`], for a [`TensorModel`].
 ///
+/// `was_finished` means that this process replaces a leader that failed after it had finished the run. It then loads
+/// the result instead of returning `None`.
+///
 /// # Errors
 /// Returns the errors of [`run_leader`]. With [`LeaderCopy::Omit`], `config` must have hosts and a run directory.
 pub fn run_tensor_leader(
@@ -124,6 +127,7 @@ pub fn run_tensor_leader(
     model: &mut dyn TensorModel,
     hooks: &mut dyn RunHooks,
     copy: LeaderCopy,
+    was_finished: bool,
 ) -> Result<Option<u64>> {
     let has_copy = copy == LeaderCopy::Keep;
     if !has_copy && (config.hosts.is_none() || config.out.is_none()) {
@@ -132,7 +136,7 @@ pub fn run_tensor_leader(
     }
     let spec = &config.course;
     let (mut recorder, lines) = Recorder::open(config, &planner)?;
-    if recorder.is_finished {
+    if recorder.is_finished && !was_finished {
         return Ok(None);
     }
     let (progress, damaged_checkpoints) = match &recorder.directory {

@@ -447,7 +447,7 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 /// Returns the completed steps, or `None` if another leader finished the run.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, steps, seed, dataset_digest, layers, update_ms, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, steps, seed, dataset_digest, layers, update_ms, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy, was_finished))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
@@ -474,6 +474,7 @@ pub(crate) fn run_spot_leader(
     out: Option<PathBuf>,
     terms: &str,
     leader_copy: bool,
+    was_finished: bool,
 ) -> PyResult<Option<u64>> {
     if samples == 0 || batch == 0 || lanes == 0 || layers.is_empty() {
         return Err(PyValueError::new_err("samples, batch, lanes and layers must each be at least 1"));
@@ -529,7 +530,7 @@ pub(crate) fn run_spot_leader(
             .with_borrowed_weights(borrowed_bytes)
             .with_update_times(update_ms);
         let planner = if counts_gradients { planner.with_gradient_memory()? } else { planner };
-        match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy) {
+        match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy, was_finished) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {
                 hooks.tell(&Event::Remark { text: format!("stepping down: {error}") });
                 Ok(None)

@@ -94,7 +94,7 @@ pub(super) fn setup(out: &Path, spec: TrainingSpec, save_every: f64) -> Result<(
 fn lead(out: &Path, spec: TrainingSpec, save_every: f64, on_event: impl FnMut(&Event)) -> Result<Vec<u32>> {
     let (config, planner) = setup(out, spec, save_every)?;
     let mut toy = ToyModel::new();
-    run_tensor_leader(&config, planner, &mut toy, &mut Hooks(on_event), LeaderCopy::Keep)?;
+    run_tensor_leader(&config, planner, &mut toy, &mut Hooks(on_event), LeaderCopy::Keep, false)?;
     Ok(toy.bits())
 }
 

@@ -26,19 +26,9 @@ const DEFAULT_VARIABLES: [(&str, &str); 5] = [
     ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"),
 ];
 
-const TERMS_VARIABLE: &str = "DUNLIN_SPOT_TERMS";
-
-/// Adapts the `variables` to a leader whose predecessor had finished training after `steps`, but was killed before the program
-/// ended. It trains no further, and runs the rest of the program again.
-pub(super) fn mark_as_finished(variables: &mut Vec<(&'static str, String)>, steps: u64) {
-    // A leader does nothing if the run has ended since it was started.
-    for (_, terms) in variables.iter_mut().filter(|(name, _)| *name == TERMS_VARIABLE) {
-        if let Ok(options) = serde_json::from_str::<SpotOptions>(terms) {
-            *terms = json!(SpotOptions { started: unix_time(), ..options }).to_string();
-        }
-    }
-    variables.push(("DUNLIN_SPOT_FINISHED", steps.to_string()));
-}
+/// The variable with the number of steps after which the leader's predecessor had finished training, if it was then killed
+/// before the program ended. The leader trains no further, and runs the rest of the program again.
+pub(super) const FINISHED_VARIABLE: &str = "DUNLIN_SPOT_FINISHED";
 
 impl SpotLauncher {
     /// Returns whether the command is `dunlin train`.
@@ -125,7 +115,7 @@ impl SpotLauncher {
             ("DUNLIN_SPOT", rendezvous.into()),
             ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
             ("DUNLIN_SPOT_SOCKET", socket.display().to_string()),
-            (TERMS_VARIABLE, json!(self.spot_options()?).to_string()),
+            ("DUNLIN_SPOT_TERMS", json!(self.spot_options()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
         ];
         variables.extend(self.coordinator.as_ref().map(|_| ("DUNLIN_SPOT_ELECTED", "1".into())));

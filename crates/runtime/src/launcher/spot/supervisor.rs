@@ -2,7 +2,7 @@
 
 use super::SpotLauncher;
 use super::chaos::Chaos;
-use super::environment::mark_as_finished;
+use super::environment::FINISHED_VARIABLE;
 use super::socket::LauncherSocket;
 use crate::console::log_line;
 use crate::launcher::process::{RESTART_POLICY, child_command, exit_code};
@@ -362,7 +362,7 @@ impl<'a> Supervisor<'a> {
                 // The remaining workers are about to exit, but the new leader may have to repeat the last steps.
                 self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
                 self.socket.reset_finished_steps();
-                mark_as_finished(&mut self.variables, steps);
+                self.variables.push((FINISHED_VARIABLE, steps.to_string()));
             }
             return self.scale_up_to(count);
         }
