@@ -7,7 +7,6 @@ and the driver handles only references to the blocks.
 from __future__ import annotations
 
 import os
-import re
 import signal
 import warnings
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ._cleanup import Cleaner
 from ._partitions import Result, Spool, describe, rank_failure, reserve_port
-from ._subprocess import INTERRUPTED, CliProcess, find_cli
+from ._subprocess import INTERRUPTED, CliProcess, InputLostError, find_cli
 
 #: The number of times that a failed rank is restarted.
 _MAX_RESTARTS = 3
@@ -30,8 +29,6 @@ _CANCEL_DELAY = 2.0
 _CANCEL_TIMEOUT = 30.0
 #: The time in seconds that the actors have to finish once the outcome is known. One that waits to rejoin never does.
 _EXIT_TIMEOUT = 10.0
-#: Matches the errors of the CLI for blocks that were lost with their rank, which happens mostly during loading.
-_LOST_BLOCKS = re.compile("no remaining host has these input files|failed before it had listed its own")
 #: The value of a null key in the name of a ``key=value`` directory. Ray reads it as text.
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
@@ -253,10 +250,7 @@ def fit(
         return result
 
     for _ in range(_MAX_RESTARTS):
-        try:
+        with suppress(InputLostError):
             return attempt()
-        except ValueError as error:
-            if not _LOST_BLOCKS.search(str(error)):
-                raise
         warnings.warn("a rank failed before its blocks had a copy; restarting all ranks", RuntimeWarning, stacklevel=1)
     return attempt()

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 #: The exit code of an interrupted run.
 INTERRUPTED = 3
+#: The exit code of a run whose input was lost with a rank.
+_INPUT_LOST = 8
 
 #: The start of a warning on the standard error of the CLI.
 _WARNING = "dunlin: warning: "
@@ -32,6 +34,10 @@ _WARNING = "dunlin: warning: "
 #: Matches the corrected command that a CLI error suggests, and captures the added options. They come last and, unlike
 #: the other options, contain no `=`.
 _CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)$")
+
+
+class InputLostError(ValueError):
+    """A failed rank had the only copy of some input data, as happens mostly during loading."""
 
 
 def fit(
@@ -235,6 +241,8 @@ class CliProcess:
         )
         if self.exit_code == 2:
             return ValueError(_CORRECTED_COMMAND.sub(r"; add\1", text))
+        if self.exit_code == _INPUT_LOST:
+            return InputLostError(text)
         if self.exit_code == INTERRUPTED:
             return KeyboardInterrupt(text)
         return OSError(text) if re.search(r"\(os error \d+\)", text) else RuntimeError(text)

@@ -2,7 +2,8 @@
 //! everything else to standard error.
 //!
 //! Each error determines its exit code ([`Error::status`]): 0 for success, 1 for a general error, 2 for
-//! invalid arguments or data, 3 for a resumable interruption, 4 for a failed rank and 5 for divergence.
+//! invalid arguments or data, 3 for a resumable interruption, 4 for a failed rank, 5 for divergence and 8
+//! for input that was lost with its host.
 
 mod commands;
 mod flags;

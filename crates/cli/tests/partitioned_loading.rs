@@ -136,7 +136,7 @@ fn fail_before_listing(parts: [&[u64]; 3], variable: Option<(&str, &str)>) -> Pr
 #[test]
 fn a_host_that_fails_before_it_lists_its_parts_stops_the_run() {
     fail_before_listing([&[0], &[1], &[2]], None)
-        .assert_exit(2)
+        .assert_exit(8)
         .assert_error(&["the 2 files in data on the others may be"]);
     let leader = fail_before_listing([&[0, 1]; 3], None).assert_exit(0);
     assert_contains(&leader.err, "warning: a host failed before it had listed its files");
@@ -147,7 +147,7 @@ fn a_host_that_fails_before_it_lists_its_parts_stops_the_run() {
 #[test]
 fn partitions_from_python_are_incomplete_even_if_one_survivor_has_all_listed_files() {
     fail_before_listing([&[0], &[1], &[]], Some(("DUNLIN_PARTITIONS", "1")))
-        .assert_exit(2)
+        .assert_exit(8)
         .assert_error(&["a rank failed before it had listed its own partitions"]);
 }
 
@@ -270,7 +270,7 @@ fn recovery_uses_copies_of_the_blocks_and_names_files_that_are_lost() {
             assert!(hosts[0].model("run") == single_host.model("run"));
         } else {
             leader
-                .assert_exit(2)
+                .assert_exit(8)
                 .assert_error(&["no remaining host has", "data/part-1.csv, data/part-3.csv"]);
         }
     }

@@ -35,6 +35,8 @@ impl RankFailure {
     /// The status when another leader has taken over the run. It is not an exit status: the ranks join the new
     /// leader or, if there is no election, exit with status 2.
     pub const DEPOSED: u8 = 7;
+    /// The exit status when a failed rank had the only copy of some input data.
+    pub const INPUT_LOST: u8 = 8;
 }
 
 impl std::fmt::Display for RankFailure {

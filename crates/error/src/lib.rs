@@ -47,8 +47,13 @@ impl Error {
         move |source| Error::Io { what, source }
     }
 
+    /// Returns the error for input data that only failed ranks had, as `text` explains.
+    pub fn input_lost(text: impl Into<String>) -> Error {
+        comm::Error::Failed { status: comm::RankFailure::INPUT_LOST, text: text.into() }.into()
+    }
+
     /// Returns the exit code for this error: 2 for invalid usage or data, 3 for a resumable interruption, 4
-    /// for a failed rank, 5 for divergence and 1 otherwise.
+    /// for a failed rank, 5 for divergence, 8 for lost input and 1 otherwise.
     pub fn status(&self) -> u8 {
         match self {
             Error::Usage(_) | Error::Data(_) => 2,

@@ -105,11 +105,6 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
-    /// Returns the number of files.
-    pub fn file_count(&self) -> usize {
-        self.0.len()
-    }
-
     /// Returns whether a file has this name.
     pub fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(other, ..)| other == name)
@@ -341,7 +336,7 @@ impl FileSet {
         let missing = manifest.0.iter().map(|(name, ..)| name).filter(|name| !available_names.contains(name));
         match join_truncated(missing.cloned()) {
             names if names.is_empty() => Ok(()),
-            names => Err(Error::Data(format!(
+            names => Err(Error::input_lost(format!(
                 "no remaining host has these input files, or they have changed: {names}; restore them on any host and \
                  resume the run with --resume"
             ))),
@@ -436,7 +431,7 @@ impl FileSet {
     }
 
     /// Returns the number of files.
-    pub fn file_count(&self) -> usize {
+    pub(crate) fn file_count(&self) -> usize {
         self.files.len()
     }
 

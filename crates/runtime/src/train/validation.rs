@@ -80,7 +80,7 @@ impl Validation {
     /// Fails if the first listing of the files would lack the partitions of a rank.
     pub(super) fn check_no_partitions_lost(&self) -> Result<()> {
         let text = "a rank failed before it had listed its own partitions; start the run again on all ranks";
-        if self.needs_partitions && self.has_lost_rank { Err(Error::Data(text.into())) } else { Ok(()) }
+        if self.needs_partitions && self.has_lost_rank { Err(Error::input_lost(text)) } else { Ok(()) }
     }
 
     /// Checks the first listing of a dataset's `files`, in which `ranks` ranks took part. Returns a warning if an absent
@@ -96,7 +96,7 @@ impl Validation {
         }
         let (found, max_ranks) = (files.describe(), self.max_ranks);
         if self.has_lost_rank && files.has_no_complete_host() {
-            return Err(Error::Data(format!(
+            return Err(Error::input_lost(format!(
                 "the hosts hold different parts of the data, and one failed before it had listed its own, so the {found} on \
                  the others may be incomplete; start the run again on all hosts"
             )));
