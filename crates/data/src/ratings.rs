@@ -472,6 +472,7 @@ fn finish(
             ..notes
         },
         schema,
+        file_count: 0,
     })
 }
 

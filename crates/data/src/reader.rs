@@ -51,11 +51,19 @@ pub struct LoadedData {
     pub notes: Notes,
     /// The schema, to be stored with a model that is trained on the data.
     pub schema: Schema,
+    /// The number of files on all hosts, including empty ones. It is 0 for streams and data in memory.
+    pub file_count: usize,
+}
+
+impl LoadedData {
+    fn with_file_count(self, file_count: usize) -> LoadedData {
+        LoadedData { file_count, ..self }
+    }
 }
 
 impl From<(Data, Notes)> for LoadedData {
     fn from((data, notes): (Data, Notes)) -> LoadedData {
-        LoadedData { data, notes, schema: Schema::default() }
+        LoadedData { data, notes, schema: Schema::default(), file_count: 0 }
     }
 }
 
@@ -243,7 +251,8 @@ impl<'a> Reader<'a> {
             Inputs::Files(files) => {
                 files.check_tables(group)?;
                 let encodings = (self.options.encoding.as_deref(), self.training_encoding());
-                self.parse_splits(&mut Splits::open(files, group, encodings)?)
+                let loaded = self.parse_splits(&mut Splits::open(files, group, encodings)?)?;
+                Ok(loaded.with_file_count(files.file_count() + files.empty_files.len()))
             }
         }
     }
@@ -264,7 +273,8 @@ impl<'a> Reader<'a> {
         }
         loaded.notes.understood.remarks.extend(obsolete_rows);
         self.warn_about_paths(&mut loaded, splits);
-        self.check_has_labels(&loaded, splits).map(|()| loaded)
+        self.check_has_labels(&loaded, splits)?;
+        Ok(loaded.with_file_count(files.file_count() + files.empty_files.len()))
     }
 
     /// Returns whether the input is training data, as opposed to data for evaluation or prediction.
@@ -350,7 +360,7 @@ impl<'a> Reader<'a> {
                 )?;
                 check_options_apply(&name, PLAIN_TEXT, options)?;
             }
-            return csv::documents::read(&corpus, &name, self);
+            return Ok(csv::documents::read(&corpus, &name, self)?.with_file_count(corpus.files.len()));
         }
         if source == "-" {
             return self.read_stream("standard input", Box::new(std::io::stdin()));
@@ -392,7 +402,8 @@ impl<'a> Reader<'a> {
             None => Input::open_as(source, encoding.of(source)),
         });
         replay.files = &all_files;
-        self.parse(if all_files.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
+        let replay = if all_files.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay };
+        Ok(self.parse(replay)?.with_file_count(all_files.len()))
     }
 
     pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<LoadedData> {

@@ -1,7 +1,6 @@
 //! Records how a run loads its data, so that it loads the same data after every restart.
 
 use dunlin::Result;
-use dunlin::data::Reader;
 use dunlin::data::distributed::{Group, Manifest};
 use dunlin::run::Run;
 use serde::{Deserialize, Serialize};
@@ -33,13 +32,5 @@ impl Manifests {
         let manifests: Vec<&Manifest> = self.iter().collect();
         let sources = runs.iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
         Manifest::find_extra_file(&manifests, &Vec::from_iter(sources.map(String::as_str)), group)
-    }
-}
-
-/// Returns the number of test files on all hosts. `mode` is `None` if this process loads the data alone.
-pub(crate) fn count_test_files(run: &Run, mode: Option<&LoadingMode>) -> Option<usize> {
-    match mode {
-        Some(LoadingMode::Partitioned(manifests)) => manifests.test.as_ref().map(Manifest::file_count),
-        _ => Some(Reader::new(&run.read).list_files(run.test.as_deref()?)?.file_count()),
     }
 }

@@ -9,7 +9,6 @@ pub(crate) use sharing::check_shared;
 
 use crate::console::log_line;
 use crate::control::RunControl;
-use crate::loading::count_test_files;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::TrainingPairs;
@@ -35,7 +34,7 @@ pub(crate) struct RunDir {
     /// The fingerprint of the training data.
     fingerprint: String,
     training_pairs: Option<TrainingPairs>,
-    test_files: Option<usize>,
+    test_files: usize,
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
@@ -97,9 +96,9 @@ impl RunDir {
         previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
         let (events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
-        let test_files = count_test_files(run, control.validation().loading_mode.as_ref());
-        if let Some(count) = test_files.filter(|_| had_previous_run) {
-            warn_about_lost_test_files(path, run, count);
+        let test_files = source.test_files();
+        if had_previous_run && test_files > 0 {
+            warn_about_lost_test_files(path, run, test_files);
         }
         Ok(RunDir {
             writer: RunWriter::take_over(&store, checkpoint::SERIES)?,
@@ -180,7 +179,7 @@ impl RunDir {
         if !self.has_metadata {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
-            metadata.test_files = self.test_files.filter(|count| *count > 1);
+            metadata.test_files = Some(self.test_files).filter(|count| *count > 1);
             metadata.working_directory =
                 self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
             let json =

@@ -88,6 +88,7 @@ impl SearchData {
     /// Combines training data, their schema and test data, which only the final model is evaluated on.
     pub fn new(train: Data, schema: Schema, test: Option<Data>) -> SearchData {
         SearchData(InMemory {
+            test_files: 0,
             train,
             test,
             validation: None,

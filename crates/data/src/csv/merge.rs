@@ -56,7 +56,12 @@ pub(super) fn finish(
             understood: DetectedFormat { header, remarks, ..DetectedFormat::default() },
             ..Notes::default()
         };
-        return Ok(LoadedData { data, notes, schema: Schema { text: Some(words.schema), ..schema } });
+        return Ok(LoadedData {
+            data,
+            notes,
+            schema: Schema { text: Some(words.schema), ..schema },
+            file_count: 0,
+        });
     }
     // Compute the means even if no training value is missing, because later input may need them for
     // imputation.
@@ -126,7 +131,7 @@ pub(super) fn finish(
         understood: DetectedFormat { header, label, remarks, ..DetectedFormat::default() },
         ..notes
     };
-    Ok(LoadedData { data, notes, schema })
+    Ok(LoadedData { data, notes, schema, file_count: 0 })
 }
 
 /// Maps the categories and labels of the local splits to those of the whole table. Returns the local rows, the counts

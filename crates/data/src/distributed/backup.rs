@@ -206,7 +206,7 @@ impl Backup {
         }
         let [train, test, validation] = parts;
         let schema = serde_json::from_str(&schema).map_err(|_| malformed_message())?;
-        Ok(train.map(|train| Dataset { train, test, validation, schema, format }))
+        Ok(train.map(|train| Dataset { train, test, validation, schema, format, test_files: 0 }))
     }
 }
 

@@ -36,6 +36,8 @@ pub struct Dataset {
     pub schema: Schema,
     /// The detected format of the training data.
     pub format: DetectedFormat,
+    /// The [number of files](LoadedData::file_count) of the test data.
+    pub test_files: usize,
 }
 
 impl Dataset {
@@ -52,7 +54,7 @@ impl Dataset {
         group: Group,
     ) -> Result<(Dataset, Report)> {
         let reader = reader.with_compact_names();
-        let (LoadedData { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
+        let (LoadedData { data, notes, schema, .. }, store) = reader.read_part(train, scratch, group)?;
         let (description, full_shape) = (describe_format(&data, &notes.understood), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
         let (mut train, validation) = match validation {
@@ -65,18 +67,19 @@ impl Dataset {
                 (train, Some(held_out))
             }
         };
+        let mut test_files = 0;
         let test = test.map(|test| {
             let names = std::mem::take(&mut train.data.names);
             let training_data = Data { shape: train.data.shape.clone(), names, blocks: train.stubs() };
-            let (LoadedData { data, notes, .. }, store) =
+            let (LoadedData { data, notes, file_count, .. }, store) =
                 reader.for_evaluation(&training_data, &schema).read_part(test, scratch, group)?;
             train.data.names = training_data.names;
-            report.test_notes = notes;
+            (report.test_notes, test_files) = (notes, file_count);
             Result::Ok(Part { data: Data { names: Names::default(), ..data }, store })
         });
         let test = test.transpose()?;
         let train = shuffle::shuffle(train, scratch, group)?;
-        Ok((Dataset { train, test, validation, schema, format: notes.understood }, report))
+        Ok((Dataset { train, test, validation, schema, format: notes.understood, test_files }, report))
     }
 
     /// Returns the training, test and validation data.
@@ -87,7 +90,8 @@ impl Dataset {
     /// Joins the datasets of all ranks of one process, given in rank order. `blocks_of` has the same meaning as
     /// in [`Transport`](super::Transport). Returns `None` if there are no ranks.
     pub fn join(ranks: Vec<Dataset>, blocks_of: impl Fn(usize, usize) -> Range<usize>) -> Option<Dataset> {
-        let (schema, format) = ranks.first().map(|first| (first.schema.clone(), first.format.clone()))?;
+        let (schema, format, test_files) =
+            ranks.first().map(|first| (first.schema.clone(), first.format.clone(), first.test_files))?;
         let mut lists = [Vec::new(), Vec::new(), Vec::new()];
         for (rank, Dataset { train, test, validation, .. }) in ranks.into_iter().enumerate() {
             for (list, part) in lists.iter_mut().zip([Some(train), test, validation]) {
@@ -97,6 +101,6 @@ impl Dataset {
             }
         }
         let [train, test, validation] = lists.map(Part::join);
-        Some(Dataset { train: train?, test, validation, schema, format })
+        Some(Dataset { train: train?, test, validation, schema, format, test_files })
     }
 }

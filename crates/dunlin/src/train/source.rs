@@ -39,6 +39,7 @@ pub struct Source {
     pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
     training_pairs: Option<TrainingPairs>,
+    test_files: usize,
     detected_format: DetectedFormat,
     schema: Schema,
     /// State preserved from a run that was aborted by a worker failure.
@@ -86,6 +87,7 @@ impl Source {
             pool,
             fingerprint,
             training_pairs: None,
+            test_files: 0,
             detected_format: DetectedFormat::default(),
             schema: Schema::default(),
             recovery: RecoveryState::default(),
@@ -113,7 +115,7 @@ impl Source {
         if group.size() > 1 {
             check_blocks(&dataset, group)?;
         }
-        let Dataset { train, test, validation, schema, format, .. } = dataset;
+        let Dataset { train, test, validation, schema, format, test_files, .. } = dataset;
         let blockwise =
             is_blockwise(&train, earlier).then(|| blockwise_fingerprint(&train, group)).transpose()?;
         let Part { mut data, store, .. } = train;
@@ -131,7 +133,7 @@ impl Source {
             blockwise.map_or_else(|| sequential_fingerprint(&pool, (group, &metadata.0)), Ok)?;
         let source =
             Source::from_pool(metadata, pool, fingerprint).with_detected_format(format).with_schema(schema);
-        Ok(Source { is_distributed: group.size() > 1, ..source })
+        Ok(Source { is_distributed: group.size() > 1, test_files, ..source })
     }
 
     /// Attaches the copies from which [`Source::restore`] rebuilds the data.
@@ -155,6 +157,7 @@ impl Source {
             Backup::restore(previous.and_then(|source| source.backup.as_ref()), scratch, group)?;
         if let Some((dataset, previous)) = dataset.as_mut().zip(previous) {
             (dataset.train.data.names, dataset.schema) = (previous.names.clone(), previous.schema.clone());
+            dataset.test_files = previous.test_files;
         }
         // `from_dataset` skips this check for one rank, which may still have received its copies from others.
         dataset.iter().filter(|_| group.size() == 1).try_for_each(|dataset| check_blocks(dataset, group))?;
@@ -267,6 +270,16 @@ impl Source {
     /// Returns the checksums that [`Source::with_training_pairs`] has attached.
     pub fn training_pairs(&self) -> Option<TrainingPairs> {
         self.training_pairs
+    }
+
+    /// Records the number of files of the test data.
+    pub fn with_test_files(self, test_files: usize) -> Source {
+        Source { test_files, ..self }
+    }
+
+    /// Returns the number of files of the test data on all hosts, or 0 if it was not read from files.
+    pub fn test_files(&self) -> usize {
+        self.test_files
     }
 
     /// Attaches the parent that [`Parent::extend`] has matched with this data. A run starts from it if its settings

@@ -18,6 +18,7 @@ use dunlin::{Error, Result};
 pub(crate) struct InMemory {
     pub(crate) train: Data,
     pub(crate) test: Option<Data>,
+    pub(crate) test_files: usize,
     pub(crate) validation: Option<Data>,
     pub(crate) schema: Schema,
     pub(crate) format: DetectedFormat,
@@ -61,15 +62,17 @@ impl InMemory {
         // Test ratings need no copy of the names.
         let reader = if train.shape.kind == Kind::Ratings { reader.with_compact_names() } else { reader };
         let test = run.test.as_deref().map(|source| reader.for_evaluation(&train, &schema).read(source));
-        let test =
-            test.transpose()?.inspect(|test| loader.log_test_warnings(&test.notes)).map(|test| test.data);
-        Ok(InMemory { train, test, validation, schema, format, parent })
+        let test = test.transpose()?.inspect(|test| loader.log_test_warnings(&test.notes));
+        let (test, test_files) = test.map_or((None, 0), |test| (Some(test.data), test.file_count));
+        Ok(InMemory { train, test, test_files, validation, schema, format, parent })
     }
 
     /// Shuffles the training data, and combines everything in a source.
     pub(crate) fn into_source(self) -> Result<Source> {
         let pairs = TrainingPairs::of(&self.train, self.validation.as_ref());
-        let source = Source::new(self.train, self.test).with_detected_format(self.format);
+        let source = Source::new(self.train, self.test)
+            .with_test_files(self.test_files)
+            .with_detected_format(self.format);
         let source = source.with_schema(self.schema).with_parent(self.parent).with_training_pairs(pairs);
         match self.validation {
             Some(validation) => source.validated_on(validation),
