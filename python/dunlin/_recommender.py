@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import re
@@ -25,6 +24,8 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 _SETTINGS_FILE, _ARRAYS_FILE = RECOMMENDER_FILES
+#: The member of `_ARRAYS_FILE` with the checksums of its model. Earlier releases stored none.
+_CHECKSUMS = "model_checksums.json"
 _SETTINGS = (
     "factors",
     "implicit",
@@ -271,11 +272,13 @@ class Recommender:
 
     def save(self, path: str | PathLike[str]) -> None:
         """Saves the recommender to a directory for `load`. The CLI can also read the model in it."""
-        import tempfile  # Imported lazily, because it is slow to import and rarely needed.
+        # Imported lazily, because they are slow to import and rarely needed.
+        import tempfile
+        import zipfile
 
         path = local_path(path, "path")
         (users, items), (starts, seen) = self._ids(), self._seen_items()
-        arrays: dict[str, Any] = {"starts": starts, "seen": seen, "checksums": _checksums(self._model._core)}
+        arrays: dict[str, Any] = {"starts": starts, "seen": seen}
         arrays |= encode_ids("users", users.known) | encode_ids("items", items.known)
         settings = json.dumps({name: np.asarray(getattr(self, name)).item() for name in _SETTINGS})
         os.makedirs(path, exist_ok=True)
@@ -284,7 +287,8 @@ class Recommender:
             np.savez(os.path.join(draft, _ARRAYS_FILE), allow_pickle=False, **arrays)
             with open(os.path.join(draft, _SETTINGS_FILE), "w") as file:
                 file.write(settings)
-            self._model._core.save(path)
+            with zipfile.ZipFile(os.path.join(draft, _ARRAYS_FILE), "a") as archive:
+                archive.writestr(_CHECKSUMS, json.dumps(self._model._core.save(path), sort_keys=True))
             for name in RECOMMENDER_FILES:
                 os.replace(os.path.join(draft, name), os.path.join(path, name))
 
@@ -340,9 +344,9 @@ class Recommender:
         with np.load(os.path.join(path, _ARRAYS_FILE), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
             ids = Ids(decode_ids("users", file)), Ids(decode_ids("items", file))
-            checksums = file.get("checksums")  # Earlier releases stored none.
+            checksums = json.loads(file.get(_CHECKSUMS, "{}"))
         core = _core.Trained.load(path)
-        if checksums is not None and not np.array_equal(checksums, _checksums(core)):
+        if checksums and not core.checksums().items() <= checksums.items():
             raise ValueError(
                 f"{os.path.join(path, _ARRAYS_FILE)} does not match the model in this directory; a save is in "
                 "progress or was interrupted, so load or save the recommender again"
@@ -400,10 +404,3 @@ def _check_count(n: int) -> int:
     if n < 0:
         raise ValueError(f"n={n}; the number of items cannot be negative")
     return n
-
-
-def _checksums(core: _core.Trained) -> NDArray[np.uint64]:
-    """Returns a checksum of each table of a model, and of its IDs."""
-    names = np.frombuffer(json.dumps([core.row_names(), core.column_names()]).encode(), np.uint8)
-    arrays = itertools.chain((core.table(name).ravel().view(np.uint8) for name in core.tables()), [names])
-    return np.array(list(map(_core.hash_bytes, arrays)), np.uint64)

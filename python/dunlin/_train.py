@@ -14,7 +14,7 @@ import numpy as np
 from . import _core, _data, _tables
 from ._callbacks import resolve_patience
 from ._cluster import Cluster
-from ._messages import Code, ConvergenceWarning, literal, python_errors, warn
+from ._messages import Code, ConvergenceWarning, python_errors, warn
 from ._options import ReadOptions, to_flags
 from ._partitions import TEST, TRAIN, is_distributed
 from ._paths import local_path, run_location
@@ -135,8 +135,7 @@ class Model:
         """Writes the model to a local directory that `load` and the CLI can read. It must not hold another run."""
         path = local_path(path, "path")
         previous = _stored_checksums(path)
-        self._core.save(path)
-        if not previous.items() <= _stored_checksums(path).items():
+        if not previous.items() <= self._core.save(path).items():
             for name in RECOMMENDER_FILES:
                 with suppress(FileNotFoundError):
                     os.remove(os.path.join(path, name))
@@ -446,8 +445,9 @@ def _fit_distributed(
         warn(message)
     label = json.loads(result.trained.record)["outcome"]["data"]["label"]
     # Ray appends the keys of directories, so the last column may not be that of the files.
-    if label not in (None, "label") and "label" not in flags and options["parent"] is None:
-        warn(f"column {literal(label)} is used as the label; label={literal(label)} confirms this")
+    is_guessed = label is not None and "label" not in flags and options["parent"] is None
+    if is_guessed and (warning := _core.guessed_label_warning(label)):
+        warn(warning)
     _forward_engine_warnings(result.trained)
     return from_core(result.trained)
 

@@ -15,7 +15,7 @@ pub(crate) use erased::{DynAlgorithm, LocalState};
 pub(crate) use exports::write_shared as write_shared_exports;
 pub use parent::{Parent, ParentCard};
 pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder};
-pub use saved::{Card, CardRun, SavedModel};
+pub use saved::{Card, CardRun, Checksums, SavedModel};
 
 use crate::algorithm::metadata::{ModelInfo, migrate_settings};
 use crate::algorithm::warm_start::{self, WarmStartRules};

@@ -169,8 +169,8 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
     let is_label_guessed =
         options.label.is_none() && training_label.is_none() && options.kind == Some(Kind::Labelled);
     match (purpose, &loaded.data.names.label) {
-        (Purpose::Training(_), Some(label)) if is_label_guessed && label != "label" => {
-            warnings.push(format!("column {label:?} is used as the label; label={label:?} confirms this"));
+        (Purpose::Training(_), Some(label)) if is_label_guessed => {
+            warnings.extend(guessed_label_warning(label))
         }
         (Purpose::Evaluation(..), _) if is_label_guessed && !options.any_labels => {
             warnings.push("the label column was guessed; name it with `label`, or pass (X, y)".into());
@@ -189,6 +189,13 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
         _ => {}
     }
     Ok(Dataset::new(loaded.data, loaded.schema, name, &warnings))
+}
+
+/// Returns the warning for a `label` column that the reader has chosen, unless its name leaves no doubt.
+#[pyfunction]
+pub(crate) fn guessed_label_warning(label: &str) -> Option<String> {
+    (label != "label")
+        .then(|| format!("column {label:?} is used as the label; label={label:?} confirms this"))
 }
 
 /// Partitions numeric arrays into blocks.

@@ -25,6 +25,8 @@ mod _core {
     #[pymodule_export]
     use crate::data_parallel::Member;
     #[pymodule_export]
+    use crate::input::guessed_label_warning;
+    #[pymodule_export]
     use crate::model::TrainedModel;
     #[pymodule_export]
     use crate::model::report::{evaluation_report, model_summary};

@@ -8,7 +8,7 @@ use crate::input::{Input, LabeledInput, Purpose, read};
 use crate::options::{Flags, with_flags};
 use crate::recommend::{Indices, Ranking, best_items, check_indices, to_arrays};
 use dunlin::data::{Contents, Data, KeyRole, ReadOptions};
-use dunlin::model::SavedModel;
+use dunlin::model::{Checksums, SavedModel};
 use dunlin::table::Storage;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
@@ -126,8 +126,14 @@ impl TrainedModel {
         py.detach(|| dunlin::checkpoint::try_last(&path)).map_err(to_py_err)
     }
 
-    fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
-        py.detach(|| self.saved_model.save(&path)).map_err(to_py_err)
+    /// Writes the model, and returns the checksums in its `model.json`.
+    fn save(&self, py: Python, path: PathBuf) -> PyResult<HashMap<&'static str, String>> {
+        py.detach(|| self.saved_model.save_with_checksums(&path)).map(by_key).map_err(to_py_err)
+    }
+
+    /// Returns the checksums in the `model.json` from which the model was loaded.
+    fn checksums(&self) -> HashMap<&'static str, String> {
+        by_key(self.saved_model.checksums())
     }
 
     fn export_onnx(&self, py: Python, path: PathBuf) -> PyResult<()> {
@@ -356,4 +362,12 @@ fn to_unpadded_array<'py, T: numpy::Element + Copy>(
     let mut output = Vec::with_capacity(rows * width);
     values.chunks(stride.max(1)).take(rows).for_each(|row| output.extend_from_slice(&row[..width]));
     PyArray1::from_vec(py, output).reshape([rows, width])
+}
+
+/// Returns the checksums that exist, by their keys in `model.json`.
+fn by_key(Checksums { xxh3, names_xxh3, .. }: Checksums) -> HashMap<&'static str, String> {
+    [("xxh3", xxh3), ("names_xxh3", names_xxh3)]
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .collect()
 }

@@ -124,6 +124,16 @@ pub struct CardRun {
     pub strategy: Option<StrategySpec>,
 }
 
+/// The checksums in `model.json`, which together identify a model. Earlier releases stored fewer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Checksums {
+    /// The checksum of `model.safetensors`.
+    pub xxh3: Option<String>,
+    /// The checksum of `names.json`.
+    pub names_xxh3: Option<String>,
+}
+
 /// A trained model, stored as `model.json` (the card), `names.json` (original IDs) and `model.safetensors`.
 #[derive(Debug)]
 pub struct SavedModel {
@@ -136,6 +146,7 @@ pub struct SavedModel {
     pub(super) algorithm: Box<dyn DynAlgorithm>,
     pub(crate) schema: Schema,
     parent: Option<ParentId>,
+    names_xxh3: Option<String>,
     /// The location from which it was loaded, and the directory to which that referred then.
     origin: Option<(PathBuf, PathBuf)>,
 }
@@ -227,6 +238,14 @@ impl SavedModel {
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Usage`] if `out` is a registry or the run directory of another model.
     pub fn save(&self, out: &Path) -> Result<()> {
+        self.save_with_checksums(out).map(drop)
+    }
+
+    /// Works like [`SavedModel::save`], and returns the checksums of the files that it has written.
+    ///
+    /// # Errors
+    /// Returns the errors of [`SavedModel::save`].
+    pub fn save_with_checksums(&self, out: &Path) -> Result<Checksums> {
         crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
         registry::check_not_registry(out)?;
@@ -240,7 +259,7 @@ impl SavedModel {
             )));
         }
         let draft = TempDir::new_in(out, "model")?;
-        write_model(
+        let checksums = write_model(
             draft.path(),
             (self.card.clone(), self.parent.clone()),
             (&self.names, &self.schema),
@@ -248,7 +267,12 @@ impl SavedModel {
             Some(&*self.algorithm),
         )?;
         let _lock = lock_directory(out).map_err(io::cannot_write(out))?;
-        move_files(draft.path(), out, CARD)
+        move_files(draft.path(), out, CARD).map(|()| checksums)
+    }
+
+    /// Returns the checksums of the files from which this model was loaded.
+    pub fn checksums(&self) -> Checksums {
+        Checksums { xxh3: self.card.xxh3.clone(), names_xxh3: self.names_xxh3.clone() }
     }
 
     /// Returns the names and contents of the files that [`SavedModel::from_files`] needs, for storage outside
@@ -303,7 +327,7 @@ impl SavedModel {
         let algorithm = model.create_for_inference(&card)?;
         let params =
             Params { replicas: algorithm.plan().tables.iter().map(tables::empty).collect(), lanes: 1 };
-        Ok(SavedModel { card, names, params, algorithm, schema, parent, origin: None })
+        Ok(SavedModel { card, names, params, algorithm, schema, parent, names_xxh3, origin: None })
     }
 
     /// Returns the model that training started from, if any.
@@ -447,6 +471,7 @@ impl Model {
             replicas.push(replica);
         }
         Ok(SavedModel {
+            names_xxh3: None,
             card,
             names: names.clone(),
             params: Params { replicas, lanes: 1 },
@@ -504,6 +529,7 @@ impl Model {
         let context = run.training_context(shape, !run.has_memory_limit());
         let algorithm = exports.then(|| self.create(&run.settings, &context)).transpose()?;
         write_model(out, (Card::new(run, shape), run.parent()), (names, schema), params, algorithm.as_deref())
+            .map(drop)
     }
 
     /// Constructs the algorithm of a saved model for inference.
@@ -521,7 +547,7 @@ fn write_model(
     (names, schema): (&Names, &Schema),
     params: Option<&Params>,
     exporter: Option<&dyn DynAlgorithm>,
-) -> Result<()> {
+) -> Result<Checksums> {
     let (tables_path, names) = (out.join(io::MODEL), OneHotNames::new(names, Some(schema)));
     let export = |tables: Tables| {
         exporter.map_or(Ok(()), |algorithm| exports::write(out, algorithm, (&card.shape, names), tables))
@@ -551,7 +577,11 @@ fn write_model(
     })?;
     card.xxh3 = checksum;
     let names_xxh3 = Some(io::checksum_of_file(&out.join(NAMES))?);
-    write_atomically(&out.join(CARD), &card.to_json(CardAdditions { parent, names_xxh3 })?)
+    write_atomically(
+        &out.join(CARD),
+        &card.to_json(CardAdditions { parent, names_xxh3: names_xxh3.clone() })?,
+    )?;
+    Ok(Checksums { xxh3: card.xxh3, names_xxh3 })
 }
 
 /// Locks `out` until the result is dropped, which keeps two writers from mixing their files.
