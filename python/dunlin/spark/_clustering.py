@@ -93,7 +93,7 @@ class LDAModel(Model, _LDAParams):
     def topicsMatrix(self) -> DenseMatrix:
         """Returns the posterior mean of the word probabilities, with one row per word and one column per topic."""
         topics = self._arrays["topics"]
-        return DenseMatrix(*topics.shape, topics.ravel(order="F"))
+        return DenseMatrix(*topics.shape, topics.flatten(order="F"))
 
     def describeTopics(self, maxTermsPerTopic: int = 10) -> DataFrame:
         """Returns the most probable words of each topic, in the columns `topic`, `termIndices` and `termWeights`."""

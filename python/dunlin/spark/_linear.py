@@ -78,7 +78,7 @@ class _LinearModel(Model):
     @property
     def coefficients(self) -> DenseVector:
         """The coefficients of a model with one output."""
-        return DenseVector(self._single_output("coefficients"))
+        return DenseVector(self._single_output("coefficients").copy())
 
     @property
     def intercept(self) -> float:
@@ -103,12 +103,12 @@ class LogisticRegressionModel(_LinearModel, _LogisticParams):
     def coefficientMatrix(self) -> DenseMatrix:
         """The coefficients, with one row per class, or a single row for a binomial model."""
         coefficients = self._arrays["coefficients"]
-        return DenseMatrix(*coefficients.shape, coefficients.ravel(), isTransposed=True)
+        return DenseMatrix(*coefficients.shape, coefficients.flatten(), isTransposed=True)
 
     @property
     def interceptVector(self) -> DenseVector:
         """The intercept of each row of `coefficientMatrix`."""
-        return DenseVector(self._arrays["intercepts"])
+        return DenseVector(self._arrays["intercepts"].copy())
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
         classes, threshold = self.numClasses, self._get("threshold")

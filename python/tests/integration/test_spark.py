@@ -16,7 +16,17 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression, _barrier
+from dunlin.spark import (
+    ALS,
+    LDA,
+    KMeans,
+    KMeansModel,
+    LDAModel,
+    LinearRegression,
+    LogisticRegression,
+    LogisticRegressionModel,
+    _barrier,
+)
 from dunlin.spark._rendezvous import Rendezvous
 from pyspark import TaskContext
 from pyspark.ml import Pipeline, PipelineModel, classification, recommendation, regression
@@ -89,6 +99,19 @@ def test_saved_pipeline_matches_mllib(table, rows, tmp_path):
     assert found.dtypes == reference.dtypes
     for values, expected_values in zip(collect(found, *names), collect(reference, *names), strict=True):
         np.testing.assert_allclose(values, expected_values, atol=2e-3)
+
+
+def test_editing_the_arrays_of_a_model_leaves_it_unchanged():
+    linear = LogisticRegressionModel({"coefficients": np.ones((1, 2)), "intercepts": np.ones(1)})
+    topics, clusters = LDAModel({"topics": np.ones((2, 1))}), KMeansModel({"centers": np.ones((1, 2))})
+
+    def arrays():
+        results = [linear.coefficients, linear.coefficientMatrix, linear.interceptVector, topics.topicsMatrix()]
+        return [*(result.toArray() for result in results), *clusters.clusterCenters()]
+
+    for array in arrays():
+        array *= 2
+    assert np.concatenate(arrays(), axis=None).tolist() == [1] * 9
 
 
 def test_estimator_is_saved_with_its_parameters(spark, tmp_path):
