@@ -22,7 +22,9 @@ class PreemptionCallback(TrainerCallback):
 
     A notice arrives as ``SIGTERM``, which Kubernetes and Slurm send. ``dunlin run --notice aws`` (or ``gcp`` or
     ``azure``) sends it when the cloud provider announces a preemption. All ranks then finish the same optimizer step,
-    and the ``Trainer`` writes an ordinary checkpoint for ``train(resume_from_checkpoint=True)``.
+    and the ``Trainer`` writes an ordinary checkpoint for ``train(resume_from_checkpoint=True)``. An evaluation that is
+    due in that step runs first, because a resumed ``Trainer`` cannot make up for it. If the step is the last one,
+    ``train()`` returns as usual.
 
     ```python
     Trainer(model, arguments, train_dataset=dataset, callbacks=[PreemptionCallback()])
@@ -38,31 +40,49 @@ class PreemptionCallback(TrainerCallback):
         if not isinstance(check_every, int) or check_every < 1:
             raise ValueError(f"PreemptionCallback: check_every={check_every!r}; expected a positive number of steps")
         self._check_every = check_every
-        self._has_notice = self._is_stopping = False
+        self._has_notice = self._is_stopping = self._awaits_epoch_end = False
         self._previous_handler: Any = None
+        #: The script's ``save_strategy``, while another one replaces it.
+        self._save_strategy: Any = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start listening for a notice."""
         if getattr(args, "enable_jit_checkpoint", False):
             raise ValueError("PreemptionCallback: enable_jit_checkpoint=True handles SIGTERM too; use only one of them")
-        self._has_notice = self._is_stopping = False
+        self._is_stopping = self._awaits_epoch_end = False  # A notice from the last step of an earlier call remains.
         if signal.getsignal(signal.SIGTERM) != self._record_notice:
             self._previous_handler = signal.signal(signal.SIGTERM, self._record_notice)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Request a checkpoint if any rank has a notice."""
-        if state.global_step % self._check_every == 0 and self._any_rank_has_notice(args):
-            # An evaluation would delay the checkpoint, or cancel it under save_strategy="best".
-            self._is_stopping, control.should_save, control.should_evaluate = True, True, False
+        if state.global_step % self._check_every or not self._any_rank_has_notice(args):
+            return
+        if not control.should_training_stop:  # A resumed Trainer would take a step beyond the last one.
+            # A resumed Trainer would also skip the end of a finished epoch, including its evaluation.
+            self._awaits_epoch_end = state.epoch % 1 == 0
+            self._is_stopping = control.should_save = not self._awaits_epoch_end
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Request the checkpoint for a notice in the last step of the epoch."""
+        if self._awaits_epoch_end:
+            self._is_stopping = control.should_save = True
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Keep ``save_strategy="best"`` from canceling the requested checkpoint if the model has not improved."""
+        if self._is_stopping and args.save_strategy == "best":
+            self._save_strategy, args.save_strategy = args.save_strategy, type(args.save_strategy)("steps")
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Exit once the requested checkpoint is complete, so that the script does not save an unfinished model."""
-        if not self._is_stopping:
+        if self._save_strategy is not None:
+            args.save_strategy, self._save_strategy = self._save_strategy, None
+        if not self._is_stopping or control.should_training_stop:  # The evaluation may have caused an early stop.
             return
         if args.world_size > 1:
             dist.barrier()
         if state.is_world_process_zero:
             _LOG.warning("dunlin: preemption notice; saved step %d to %s", state.global_step, args.output_dir)
+        self._has_notice = False
         raise SystemExit(INTERRUPTED_EXIT_CODE)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
