@@ -7,7 +7,6 @@ import logging
 import os
 import re
 import sys
-import traceback
 import warnings
 from collections.abc import Callable
 from functools import partial, wraps
@@ -36,7 +35,7 @@ from .compression import Compression
 from .connection import connect
 from .job import Job
 from .local_sgd import LocalSgd
-from .process_group import NAME, ElasticProcessGroup, completed, unsupported
+from .process_group import NAME, ElasticProcessGroup, completed, is_called_from, unsupported
 from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
@@ -356,12 +355,8 @@ def _call_outside_forward(owner: type, name: str, hook: Callable[[nn.Module], No
 
     def call_both(original: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         # A compiled pass must not reach the inspection of the stack, which would break its graph.
-        if not is_compiling() and not _is_in_forward():
+        if not is_compiling() and not is_called_from("_call_impl"):
             hook(module)
         return original(module, *args, **kwargs)
 
     _wrap([owner], name, call_both)
-
-
-def _is_in_forward() -> bool:
-    return any(frame.f_code.co_name == "_call_impl" for frame, _ in traceback.walk_stack(sys._getframe()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial, reduce
@@ -51,6 +52,11 @@ def unsupported(feature: str) -> NoReturn:
 
 def _rejected(feature: str) -> Callable[..., NoReturn]:
     return lambda *_, **__: unsupported(feature)
+
+
+def is_called_from(function: str) -> bool:
+    """Return whether a function with this name is running in this thread."""
+    return any(frame.f_code.co_name == function for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def completed(value: Any) -> Any:
@@ -242,7 +248,8 @@ class ElasticProcessGroup(ProcessGroup):
         elif len(parts) > 1 and [rank for rank, part in parts.items() if part.any()] == [0]:
             if ((parts[0] != 0) & (parts[0] != 1)).any():
                 self._warn_about_padding("broadcast", "broadcast")
-            elif not self._job.training.may_be_uneven:  # Within `ddp.join()`, DDP sums flags itself.
+            # DDP sums flags itself within `ddp.join()`, and Lightning's decisions are unaffected by the scaling.
+            elif not self._job.training.may_be_uneven and not is_called_from("reduce_boolean_decision"):
                 self._job.group.warn_once(
                     "flag",
                     "the script seems to sum a flag of rank 0. Sums are scaled up to the world size after a rank has "

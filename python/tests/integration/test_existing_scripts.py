@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import warnings
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ def run_script(framework, strategy, directory):
     os.chdir(directory)
     place = {"LOCAL_RANK": str(launcher_rank()), "LOCAL_WORLD_SIZE": "3", "TORCHELASTIC_RUN_ID": "test"}
     os.environ.update(ENVIRONMENT, FAULT=KILL, **place)
+    warnings.filterwarnings("error", "dunlin: the script seems to")
     run(json.dumps({"strategy": strategy, "min_workers": 2}), [str(SCRIPTS / f"{framework}_script.py")])
 
 

@@ -42,4 +42,5 @@ trainer = lightning.Trainer(
 )
 trainer.fit(module, DataLoader(dataset(), BATCH, shuffle=True), DataLoader(dataset(48, seed=1), BATCH))
 trainer.save_checkpoint("model.ckpt")
+assert trainer.checkpoint_callback.file_exists("model.ckpt", trainer)
 save_replica(module.network)
