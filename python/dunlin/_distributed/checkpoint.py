@@ -59,7 +59,9 @@ def _without_duplicates(objects: list[Any]) -> Iterator[Any]:
 
 
 def _exchange(job: Job, obj: Any) -> dict[int, bytes]:
-    headers = job.run("a step of torch.distributed.checkpoint", list, lambda: pickle.dumps(obj))
+    operation = "a step of torch.distributed.checkpoint"
+    job.reject_nested(operation)
+    headers = job.run(operation, list, lambda: pickle.dumps(obj))
     return {header["rank"]: header["payload"] for header in headers}
 
 

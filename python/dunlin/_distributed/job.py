@@ -136,6 +136,20 @@ class Job:
         """Wait until all ranks are in `operation`."""
         self.run(operation, lambda _: None, **fields)
 
+    @property
+    def is_in_collective(self) -> bool:
+        """Whether this thread is communicating. If the script runs nevertheless, it is in a signal handler."""
+        with self._lock:
+            return self.is_communicating
+
+    def reject_nested(self, operation: str) -> None:
+        """Raise if an `operation` of the script would mix its messages with those of a running collective."""
+        if self.is_in_collective:
+            raise RuntimeError(
+                f"dunlin: a signal handler has started {operation} during another collective; set a flag in the "
+                "handler, and communicate between two steps"
+            )
+
     @contextmanager
     def communicating(self) -> Iterator[None]:
         """Return a context for using the group. If the group fails in it, the state is saved."""
@@ -148,6 +162,11 @@ class Job:
                 if was_communicating:
                     raise
                 self.fail(str(error).removeprefix("dunlin: "))
+            except BaseException as error:
+                # The other ranks would take the next message for the rest of the interrupted collective.
+                if isinstance(error, KeyboardInterrupt) or _is_ended_by_signal():
+                    self.abort()
+                raise
             finally:
                 self.is_communicating = was_communicating
             self.check()
@@ -185,6 +204,9 @@ class Job:
         Scripts also end while an exception propagates, or in a signal handler. If the others are at another point, this
         rank then counts as failed.
         """
+        if self.is_in_collective:
+            self.abort()
+            return
         steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.options.interval else ""
         with self.communicating():
             # The script chose its timeout for its own collectives, not for rank 0 to save or upload the result. Rank 0

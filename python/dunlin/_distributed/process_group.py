@@ -86,6 +86,7 @@ class ElasticProcessGroup(ProcessGroup):
     ) -> T:
         """Call `Job.run`. All groups share one connection, so the operation must name its group."""
         suffix = f" in process group {self._number}" if self._number else ""
+        self._job.reject_nested(operation)
         with self._job.waiting_at_least(self.timeout):
             return self._job.run(operation + suffix, collectives, payload, **fields)
 
@@ -126,6 +127,9 @@ class ElasticProcessGroup(ProcessGroup):
 
     @eager
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
+        # Lightning's SIGTERM handler discards the result, and the other ranks may be in any collective.
+        if tensors[0].numel() == 1 and is_called_from("_sigterm_notifier_fn"):
+            return _finish(tensors, tensors)
         return _finish(tensors, [self._broadcast("broadcast", tensor, tensor, opts.rootRank) for tensor in tensors])
 
     @eager

@@ -283,6 +283,43 @@ def test_a_script_may_save_and_end_in_a_handler(tmp_path, source):
     assert launch(run_with_exit_handlers, script) == ["Config"] * 2
 
 
+def handle_a_signal_in_a_collective(directory, action):
+    """Rank 1 receives the signal between the headers and the values of a sum."""
+
+    def interrupted_sum(group, values, original=Group.sum):
+        if launcher_rank() == 1:
+            signal.raise_signal(signal.SIGTERM)
+        original(group, values)
+
+    def handle(*_):
+        if action == "barrier":
+            dist.barrier()
+        if action == "destroy":
+            dist.destroy_process_group()
+        sys.exit(0)
+
+    backend = Backend(settings := Settings(state_dir=directory), connect(settings))
+    dist.init_process_group()
+    signal.signal(signal.SIGTERM, handle)
+    values = torch.full([2000], launcher_rank() + 1.0)
+    try:
+        with patch.object(Group, "sum", interrupted_sum):
+            dist.all_reduce(values)
+    except JobFailed as error:
+        return str(error)
+    except SystemExit:
+        values.zero_()
+    backend.finish()
+    return values.unique().tolist()
+
+
+@pytest.mark.parametrize("action", ["barrier", "destroy", "exit"])
+def test_a_signal_handler_cannot_mix_its_messages_with_those_of_a_collective(tmp_path, action):
+    survivor, signaled = launch(handle_a_signal_in_a_collective, tmp_path, action)
+    assert survivor == [2]  # Its own value, scaled up to the world size.
+    assert "a signal handler has started barrier()" in signaled if action == "barrier" else signaled == [0]
+
+
 def end_unevenly_in_a_function_that_is_also_a_handler(settings):
     def clean_up(*_):
         dist.destroy_process_group()
