@@ -173,30 +173,38 @@ class Job:
 
     def check(self) -> None:
         """Raise if the job has failed. Call this only while the state is consistent."""
+        self._stop_if_requested()
         if self.failure is not None:
-            raise self.failure
-        if self._must_stop and not self.is_communicating:
-            self.fail("rank 0 has failed, or fewer than --min-workers ranks remain")
+            raise self.failure from None
 
     def request_stop(self) -> None:
-        """Save the state and fail, as soon as the state is consistent. A signal handler may call this."""
+        """Save the state as soon as it is consistent, and fail in the next collective or optimizer step.
+
+        A signal handler may call this. It does not raise, because the script may be writing its own checkpoint.
+        """
         if not self.has_left and self.failure is None:
             self._must_stop = True
             if not self.is_stepping:
-                self.check()
+                self._stop_if_requested()
 
     def fail(self, reason: str) -> NoReturn:
         """Disconnect, save the state and raise. Later collectives raise too, so catching the error cannot hide it."""
-        self.failure = JobFailed(f"dunlin: rank {self.group.rank} cannot continue: {reason}")
-        self.group.close()
+        raise self._stop(reason) from None
+
+    def save_state(self) -> None:
+        """Save the state, unless there is none or another rank does."""
         # A rank that was cut off earlier has saved under the number of an earlier generation.
         path = Path(self.settings.state_dir, f"dunlin-state-{self._id}-{self.group.generation}.pt")
         steps, batches = self.training.progress.steps, self.training.progress.batches
         # A script may also update its model without a known optimizer.
-        if (steps or batches > 1) and self.training.save(path):
+        try:
+            is_saved = (steps or batches > 1) and self.training.save(path)
+        except (OSError, RuntimeError) as error:
+            _LOG.error("dunlin: rank %d cannot save its state to %s: %s", self.group.rank, path, error)
+            return
+        if is_saved:
             _LOG.warning("dunlin: rank %d saved its state after %d optimizer steps to %s", self.group.rank, steps, path)
             self._report_skipped()
-        raise self.failure from None
 
     def leave(self, finish_training: Callable[[], None]) -> None:
         """Wait for the other ranks to end, call `finish_training` with them, and disconnect.
@@ -234,6 +242,16 @@ class Job:
         """Disconnect without waiting. Unless this rank has left, the others treat that as a failure."""
         self.has_left = True
         self.group.close()
+
+    def _stop_if_requested(self) -> None:
+        if self._must_stop and self.failure is None and not self.is_communicating:
+            self._stop("rank 0 has failed, or fewer than --min-workers ranks remain")
+
+    def _stop(self, reason: str) -> JobFailed:
+        self.failure = JobFailed(f"dunlin: rank {self.group.rank} cannot continue: {reason}")
+        self.group.close()
+        self.save_state()
+        return self.failure
 
     def _report_skipped(self) -> None:
         for rank in self.failed_ranks:

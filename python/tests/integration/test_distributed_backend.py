@@ -1592,6 +1592,15 @@ def signal_during_an_optimizer_step(model, step):
         register_optimizer_step_pre_hook(interrupt)
 
 
+def signal_during_a_save(_, step):
+    if step == 6:
+        await_all_ranks()
+        try:
+            signal.raise_signal(signal.SIGUSR2)
+        except JobFailed:
+            pytest.fail("the signal has interrupted the script")
+
+
 def train_master_weights(model, steps, before_step=lambda *_: None):
     """Train float32 copies of the 16-bit parameters of `model`, on the same batches in all ranks."""
     masters = [parameter.detach().float() for parameter in model.parameters()]
@@ -1646,6 +1655,7 @@ def train_until_the_job_fails(settings, fault):
         (kill_rank_0_during_a_long_step, 1, "rank 0"),
         (kill_rank_1, 3, "only 2 ranks remain"),
         (signal_during_an_optimizer_step, 3, "cannot continue"),
+        (signal_during_a_save, 3, "cannot continue"),
     ],
 )
 def test_state_is_saved_if_the_job_cannot_continue(tmp_path, fault, min_workers, message):
