@@ -24,6 +24,7 @@ from .settings import INTERRUPTED_EXIT_CODE, USAGE_EXIT_CODE, Settings
 
 if TYPE_CHECKING:
     from .backend import Backend
+    from .job import Job
 
 
 def run(flags: str, command: list[str]) -> None:
@@ -41,6 +42,8 @@ def run(flags: str, command: list[str]) -> None:
     try:
         exit_code = _run_to_end(command, backend)
     except BaseException:
+        if backend.job.has_finished:
+            _save_on_rank_0(backend.job)
         if backend.job.failure is None:
             raise
         traceback.print_exc()
@@ -68,6 +71,12 @@ def _run_to_end(command: list[str], backend: Backend) -> int:
         if backend.is_used:
             backend.finish()  # This inspects the origin of `request`.
         return INTERRUPTED_EXIT_CODE if request.code else 0
+
+
+def _save_on_rank_0(job: Job) -> None:
+    """Save the state of a script that has ended without its result, although no rank has seen a failure."""
+    if job.group.rank == 0 and not job.is_stepping:
+        job.save_state()
 
 
 def _run_script(command: list[str]) -> None:

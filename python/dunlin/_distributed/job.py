@@ -60,6 +60,8 @@ class Job:
         #: The number of process groups so far. All ranks create them in the same order.
         self.process_groups = 0
         self.is_communicating = self.has_left = False
+        #: Whether all ranks have left together, so that none of them can notice a failure.
+        self.has_finished = False
         self.failure: JobFailed | None = None
         self._lock, self._must_stop = RLock(), False
         self._timeout = timedelta(seconds=settings.options.timeout)
@@ -232,7 +234,7 @@ class Job:
                 self.abort()
                 return
             finish_training()
-        self.has_left = True
+        self.has_left = self.has_finished = True
         self.group.member.leave()
         self.group.close()
         if self.group.rank == 0:

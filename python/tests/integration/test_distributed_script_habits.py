@@ -1,6 +1,7 @@
 """What ordinary scripts do around their training loop, on the `torch.distributed` backend."""
 
 import atexit
+import json
 import logging
 import pickle
 import signal
@@ -23,7 +24,15 @@ from dunlin._distributed.job import JobFailed
 from dunlin._distributed.settings import Settings
 from dunlin._parallel.group import Group
 from join_support import assert_identical, await_all_ranks, launch, launcher_rank, mlp, sgd, train
-from test_distributed_backend import batch, in_group, in_successive_groups, kill_rank_1, parameters, train_ddp
+from test_distributed_backend import (
+    batch,
+    in_group,
+    in_successive_groups,
+    kill_rank_1,
+    parameters,
+    reference,
+    train_ddp,
+)
 from torch import nn
 from torch.distributed import _functional_collectives
 from torch.nn.parallel import DistributedDataParallel
@@ -281,6 +290,37 @@ def run_with_exit_handlers(script):
 def test_a_script_may_save_and_end_in_a_handler(tmp_path, source):
     (script := tmp_path / "script.py").write_text(SETUP + source)
     assert launch(run_with_exit_handlers, script) == ["Config"] * 2
+
+
+FAILS_TO_SAVE = """
+def save(model):
+    try:
+        if launcher_rank() == 0 and is_early:
+            raise OSError("upload failed")
+    finally:
+        dist.destroy_process_group()
+    if launcher_rank() == 0:
+        raise OSError("upload failed")
+
+train_ddp(6, end=save)
+"""
+
+
+def error_of(script):
+    try:
+        run(json.dumps({"strategy": "local:4", "state_dir": str(script.parent)}), [str(script)])
+    except OSError as error:
+        return str(error)
+    return "none"
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+def test_state_is_saved_if_rank_0_fails_after_the_last_collective(tmp_path, is_early):
+    (script := tmp_path / "script.py").write_text(f"{SETUP}is_early = {is_early}{FAILS_TO_SAVE}")
+    assert launch(error_of, script, ranks=3) == ["upload failed", "none", "none"]
+    (state,) = map(torch.load, tmp_path.glob("dunlin-state-*"))
+    assert state["steps"] == 6
+    torch.testing.assert_close(list(state["models"][0].values()), reference(6, interval=4))
 
 
 def handle_a_signal_in_a_collective(directory, action):
