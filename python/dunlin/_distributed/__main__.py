@@ -62,6 +62,8 @@ def run(flags: str, command: list[str]) -> None:
 
 def _run_to_end(command: list[str], backend: Backend) -> int:
     """Run `command`. If all ranks can be expected to end in the same way, finish the job and return the exit code."""
+    from .job import is_sigterm_exit
+
     try:
         _run_script(command)
         raise SystemExit
@@ -70,6 +72,9 @@ def _run_to_end(command: list[str], backend: Backend) -> int:
             raise
         if backend.is_used:
             backend.finish()  # This inspects the origin of `request`.
+        if is_sigterm_exit(request):
+            _save_on_rank_0(backend.job)
+            return INTERRUPTED_EXIT_CODE
         return INTERRUPTED_EXIT_CODE if request.code else 0
 
 

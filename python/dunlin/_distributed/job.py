@@ -223,7 +223,7 @@ class Job:
             # keeps that timeout, so it still evicts a rank that hangs.
             if self.group.rank != 0:
                 self.set_timeout(max(self._timeout, timedelta(seconds=self.settings.options.timeout)))
-            is_signaled = _is_ended_by_signal()
+            is_signaled = _is_ended_by_signal() or is_sigterm_exit(sys.exc_info()[1])
             has_exception = is_signaled or isinstance(sys.exc_info()[1], Exception)
             try:
                 self.barrier(f"the end of the script{steps}", has_exception=has_exception, needs_weights=False)
@@ -264,6 +264,11 @@ class Job:
         parts = (data.partition(b"\n") for data in self.group.gather(message))
         headers = [{**json.loads(header), "payload": payload} for header, _, payload in parts]
         return sorted(headers, key=lambda header: header["rank"])
+
+
+def is_sigterm_exit(error: BaseException | None) -> bool:
+    """Return whether Lightning has stopped training after ``SIGTERM``, with a `SystemExit` that has no exit code."""
+    return isinstance(error, SystemExit) and type(error).__name__ == "SIGTERMException"
 
 
 def _is_ended_by_signal() -> bool:

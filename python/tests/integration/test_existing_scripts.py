@@ -12,10 +12,10 @@ from join_support import launch, launcher_rank
 from script_support import ENVIRONMENT, KILL, SCRIPTS, assert_survivors_agree, finish, start
 
 
-def run_script(framework, strategy, directory):
+def run_script(framework, strategy, directory, fault=KILL):
     os.chdir(directory)
     place = {"LOCAL_RANK": str(launcher_rank()), "LOCAL_WORLD_SIZE": "3", "TORCHELASTIC_RUN_ID": "test"}
-    os.environ.update(ENVIRONMENT, FAULT=KILL, **place)
+    os.environ.update(ENVIRONMENT, FAULT=fault, **place)
     warnings.filterwarnings("error", "dunlin: the script seems to")
     run(json.dumps({"strategy": strategy, "min_workers": 2}), [str(SCRIPTS / f"{framework}_script.py")])
 
@@ -27,6 +27,18 @@ def run_script(framework, strategy, directory):
 def test_script_survives_a_kill(tmp_path, framework, strategy):
     launch(run_script, framework, strategy, tmp_path, ranks=3)
     assert_survivors_agree(tmp_path)
+
+
+def exit_code_after_sigterm(directory):
+    with pytest.raises(SystemExit) as request:
+        run_script("lightning", "diloco:7", directory, f"{launcher_rank()}:16:SIGTERM")
+    return request.value.code
+
+
+def test_lightning_is_interrupted_by_sigterm_and_the_state_is_saved(tmp_path):
+    assert launch(exit_code_after_sigterm, tmp_path, ranks=3) == [3, 3, 3]
+    (state,) = map(torch.load, tmp_path.glob("dunlin-state-*"))
+    assert (state["steps"], len(state["models"]), len(state["optimizers"])) == (16, 1, 1)
 
 
 def test_launcher_fails_with_rank_0_and_the_state_is_saved(tmp_path):
