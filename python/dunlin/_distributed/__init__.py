@@ -13,6 +13,7 @@ The modules, in import order:
 - `process_group`: the collectives of ``torch.distributed``
 - `swaps`: keeps weights that the script has swapped in out of an average
 - `compression`, `local_sgd`: the strategies that replace the all-reduce of ``DistributedDataParallel``
+- `checkpoint`, `accelerate_state`: checkpoints that lack a failed rank
 - `backend`: connects all of these to PyTorch
 - `__main__`: runs the script
 """

@@ -30,6 +30,7 @@ from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
 from .._parallel.replica import is_sharded
 from .._parallel.session import Session
+from . import accelerate_state
 from .checkpoint import CHECKPOINT_MODULE, CheckpointGather
 from .compression import Compression
 from .connection import connect
@@ -62,6 +63,7 @@ class Backend:
         #: Under local SGD: the models that still broadcast their buffers in every forward pass.
         self._new_models = WeakSet[DistributedDataParallel]()
         self._model_count = 0
+        self._watches_accelerate = False
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
         #: Under local SGD: the classes that have been searched for `_MERGE_METHODS` and `_DELTA_METHODS`.
@@ -179,6 +181,7 @@ class Backend:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
         self._model_count += 1
         job.training.models.setdefault(model, self._model_count)
+        self._watch_accelerate()
         if interval := self._settings.options.interval:
             if self._local_sgd is None:
                 self._local_sgd = LocalSgd(job, interval)
@@ -191,6 +194,13 @@ class Backend:
             compression = Compression(job, ddp)
             self._compressions.add(compression)
             _register_hook(ddp, compression.reduce_bucket)
+
+    def _watch_accelerate(self) -> None:
+        """Wrap the function behind ``Accelerator.load_state``, if the script has imported it."""
+        module = sys.modules.get("accelerate.accelerator")
+        if hasattr(module, "load_accelerator_state") and not self._watches_accelerate:
+            self._watches_accelerate = True
+            _wrap([module], "load_accelerator_state", accelerate_state.load)
 
     def _watch_merges(self) -> None:
         """Wrap the methods of all PEFT classes that compute weights, because DDP may wrap only a part of the model."""

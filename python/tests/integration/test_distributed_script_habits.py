@@ -3,6 +3,7 @@
 import atexit
 import json
 import logging
+import os
 import pickle
 import signal
 import sys
@@ -229,6 +230,26 @@ def train_in_evaluation_mode():
 def test_batches_are_counted_if_the_model_trains_in_evaluation_mode():
     ((report,),), _ = launch(in_successive_groups, Settings(), train_in_evaluation_mode)
     assert report.endswith("6 of 9 optimizer steps; 3 of its batches were skipped (about 12 of 36 samples)")
+
+
+def resume_accelerate_without_the_file_of_rank_1(directory):
+    from accelerate import Accelerator
+
+    os.environ.update(LOCAL_RANK=str(launcher_rank()), LOCAL_WORLD_SIZE="2")
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=4)
+    accelerator.prepare(mlp())
+    accelerator.step = 10
+    accelerator.save_state(directory)
+    dist.barrier()
+    (directory / "random_states_1.pkl").unlink(missing_ok=True)
+    accelerator.step = 0
+    with warnings.catch_warnings(record=True) as caught:
+        accelerator.load_state(directory)
+    return accelerator.step, sum("lacks the state of rank 1" in str(warning.message) for warning in caught)
+
+
+def test_accelerate_resumes_its_accumulation_without_the_file_of_a_failed_rank(tmp_path):
+    assert launch(in_group, Settings(), resume_accelerate_without_the_file_of_rank_1, tmp_path) == [(10, 0), (10, 1)]
 
 
 def wait_in_a_patient_group():
