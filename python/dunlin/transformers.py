@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import signal
+import warnings
 from typing import Any
 
 import torch
@@ -49,6 +50,13 @@ class PreemptionCallback(TrainerCallback):
         """Start listening for a notice."""
         if getattr(args, "enable_jit_checkpoint", False):
             raise ValueError("PreemptionCallback: enable_jit_checkpoint=True handles SIGTERM too; use only one of them")
+        if state.global_step >= state.max_steps and state.epoch % 1:
+            warnings.warn(
+                f"dunlin: the checkpoint has reached max_steps={state.max_steps}, but Trainer will take another step; "
+                "load the finished model instead of resuming",
+                RuntimeWarning,
+                stacklevel=1,
+            )
         self._is_stopping = self._awaits_epoch_end = False  # A notice from the last step of an earlier call remains.
         if signal.getsignal(signal.SIGTERM) != self._record_notice:
             self._previous_handler = signal.signal(signal.SIGTERM, self._record_notice)

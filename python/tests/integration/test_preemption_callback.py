@@ -84,3 +84,9 @@ def test_training_finishes_after_a_notice_in_its_last_step(tmp_path, step, optio
     result = train(tmp_path, notice=step, **options)
     assert result[0] == step
     assert result == train(tmp_path / "other", **options)
+
+
+def test_resuming_a_finished_run_gives_a_warning(tmp_path):
+    train(tmp_path, max_steps=2)
+    with pytest.warns(RuntimeWarning, match="has reached max_steps=2"):
+        assert train(tmp_path, max_steps=2, resumes=True)[0] == 3
