@@ -145,10 +145,18 @@ class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
         """Adds columns to `dataset`.
 
         On the executors, `predict` receives the model's arrays and one Arrow array per input, and returns a matrix.
-        `outputs` derives the new columns from a column with the rows of that matrix. Empty names are skipped.
+        `outputs` derives the new columns from a column with the rows of that matrix. It returns them by the
+        parameters that hold their names. Empty names are skipped.
         """
         temporary = f"{self.uid}_values"
-        columns = {name: value for name, value in outputs(functions.col(temporary)).items() if name}
+        columns: dict[str, Column] = {}
+        params: dict[str, str] = {}
+        key = _columns.name_key(dataset)
+        for param, value in outputs(functions.col(temporary)).items():
+            if name := self._get(param):
+                if (other := params.setdefault(key(name), param)) != param:
+                    raise ValueError(f"{other} and {param} both name the output column {name!r}; set another name")
+                columns[name] = value
         if existing := [name for name in columns if _columns.find(dataset, name)]:
             raise ValueError(f"the output column {existing[0]!r} already exists; rename it or set another name")
         arrays = dataset.sparkSession.sparkContext.broadcast(self._arrays)

@@ -46,8 +46,9 @@ class KMeansModel(Model, _KMeansParams):
         return list(self._arrays["centers"].copy())
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        name = self._get("predictionCol")
-        return self._map(dataset, self._features(dataset), _nearest_center, lambda row: {name: row[0].cast("int")})
+        return self._map(
+            dataset, self._features(dataset), _nearest_center, lambda row: {"predictionCol": row[0].cast("int")}
+        )
 
 
 class KMeans(Estimator, _KMeansParams):
@@ -105,8 +106,12 @@ class LDAModel(Model, _LDAParams):
         return SparkSession.active().createDataFrame(rows, schema)
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        name = self._get("topicDistributionCol")
-        return self._map(dataset, self._features(dataset), _topic_proportions, lambda row: {name: array_to_vector(row)})
+        return self._map(
+            dataset,
+            self._features(dataset),
+            _topic_proportions,
+            lambda row: {"topicDistributionCol": array_to_vector(row)},
+        )
 
 
 class LDA(Estimator, _LDAParams):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -29,9 +29,14 @@ def column(name: str) -> Column:
     return functions.col("`" + name.replace("`", "``") + "`")
 
 
+def name_key(dataset: DataFrame) -> Callable[[str], str]:
+    """Returns the function by whose result Spark compares column names. By default, it ignores case."""
+    return str if dataset.sparkSession.conf.get("spark.sql.caseSensitive").lower() == "true" else str.lower
+
+
 def find(dataset: DataFrame, name: str) -> types.StructField | None:
-    """Returns the column that Spark resolves `name` to, which by default ignores case."""
-    key = str if dataset.sparkSession.conf.get("spark.sql.caseSensitive").lower() == "true" else str.lower
+    """Returns the column that Spark resolves `name` to."""
+    key = name_key(dataset)
     return next((field for field in dataset.schema if key(field.name) == key(name)), None)
 
 

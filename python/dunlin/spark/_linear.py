@@ -127,9 +127,9 @@ class LogisticRegressionModel(_LinearModel, _LogisticParams):
 
         def outputs(values: Column) -> dict[str, Column]:
             return {
-                self._get("rawPredictionCol"): array_to_vector(functions.slice(values, 2, classes)),
-                self._get("probabilityCol"): array_to_vector(functions.slice(values, 2 + classes, classes)),
-                self._get("predictionCol"): values[0],
+                "rawPredictionCol": array_to_vector(functions.slice(values, 2, classes)),
+                "probabilityCol": array_to_vector(functions.slice(values, 2 + classes, classes)),
+                "predictionCol": values[0],
             }
 
         return self._map(dataset, self._features(dataset), predict, outputs)
@@ -216,8 +216,7 @@ class LinearRegressionModel(_LinearModel, _RegressionParams):
     """A model fitted by `LinearRegression`."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        name = self._get("predictionCol")
-        return self._map(dataset, self._features(dataset), _margins, lambda values: {name: values[0]})
+        return self._map(dataset, self._features(dataset), _margins, lambda values: {"predictionCol": values[0]})
 
 
 class LinearRegression(Estimator, _RegressionParams):

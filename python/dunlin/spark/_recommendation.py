@@ -79,7 +79,7 @@ class ALSModel(Model, _ALSParams):
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
         name, inputs = self._get("predictionCol"), [self._ids(dataset, "user"), self._ids(dataset, "item")]
-        result = self._map(dataset, inputs, _predict, lambda values: {name: values[0].cast("float")})
+        result = self._map(dataset, inputs, _predict, lambda values: {"predictionCol": values[0].cast("float")})
         drops = self._get("coldStartStrategy") == "drop"
         return result.where(~functions.isnan(_columns.column(name))) if drops else result
 

@@ -539,6 +539,14 @@ def test_transform_keeps_the_references_to_its_input_columns(rows):
         model.transform(rows.withColumnRenamed("a", "Prediction"))
 
 
+@pytest.mark.parametrize("name", ["rawPrediction", "RAWPREDICTION"])
+def test_output_columns_need_different_names(rows, name):
+    model = LogisticRegressionModel({"coefficients": np.ones((1, 6)), "intercepts": np.ones(1)})
+    with pytest.raises(ValueError, match="rawPredictionCol and probabilityCol both name the output column"):
+        model.setProbabilityCol(name).transform(rows)
+    assert model.setProbabilityCol("").setRawPredictionCol("").transform(rows).columns == [*rows.columns, "prediction"]
+
+
 def test_transform_reads_vectors_from_parquet_and_lets_filters_reach_the_scan(spark, rows, tmp_path):
     model = LinearRegression(labelCol="target").fit(rows)
     rows.write.partitionBy("class").parquet(path := str(tmp_path / "rows"))
