@@ -45,15 +45,21 @@ impl AtomicFile {
     ///
     /// # Errors
     /// Returns the operating system's error, or an error if another writer has started in the meantime.
-    pub fn commit(self) -> io::Result<()> {
+    pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        if !is_same_file(&self.temporary, &self.file) {
-            return Err(io::Error::other(
-                "another process has written it too, or deleted its temporary file",
-            ));
-        }
+        self.check_ownership()?;
+        // A later writer may still replace the temporary file, so it is checked again under a name that no writer shares.
+        let private = self.temporary.with_file_name(format!(".dunlin-{}.tmp", self.file.metadata()?.ino()));
+        std::fs::rename(&self.temporary, &private)?;
+        self.temporary = private;
+        self.check_ownership().inspect_err(|_| drop(std::fs::remove_file(&self.temporary)))?;
         std::fs::rename(&self.temporary, &self.destination)?;
         self.destination.parent().map_or(Ok(()), sync_dir)
+    }
+
+    fn check_ownership(&self) -> io::Result<()> {
+        let text = "another process has written it too, or deleted its temporary file";
+        if is_same_file(&self.temporary, &self.file) { Ok(()) } else { Err(io::Error::other(text)) }
     }
 }
 
@@ -283,6 +289,20 @@ mod tests {
         second.file().write_all(b"second").unwrap();
         assert!(second.commit().is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"last");
+    }
+
+    #[test]
+    fn racing_writers_never_publish_an_unfinished_file() {
+        let dir = TempDir::new("atomic").unwrap();
+        let path = dir.path().join("file");
+        write_atomically(&path, b"whole").unwrap();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..300).for_each(|_| drop(write_atomically(&path, b"whole"))));
+            while !writer.is_finished() {
+                drop(AtomicFile::create(&path));
+                assert_eq!(std::fs::read(&path).unwrap(), b"whole");
+            }
+        });
     }
 
     #[test]
