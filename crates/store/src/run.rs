@@ -69,7 +69,7 @@ impl Series {
 struct Id {
     name: String,
     term: u64,
-    /// The number of directories that the leader had staged before.
+    /// A number that grows with each directory that the leader stages.
     sequence: u64,
 }
 

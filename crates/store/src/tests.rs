@@ -197,6 +197,31 @@ fn a_deposed_leader_cannot_commit() {
 }
 
 #[test]
+fn an_upload_of_a_deleted_run_does_not_replace_the_files_of_the_next() {
+    let (mock, store) = bucket("s3");
+    let old = RunWriter::take_over(&store, SERIES).unwrap();
+    let paused = old.stage_files("model.json").unwrap();
+    mock.state().objects.clear();
+    RunWriter::take_over(&store, SERIES).unwrap().put("model.json", b"new").unwrap();
+    paused.store().put("model.json", b"old").unwrap();
+    assert!(old.commit(paused).is_err());
+    assert_eq!(RunReader::open(store.location()).unwrap().get("model.json").unwrap().unwrap(), b"new");
+}
+
+#[test]
+fn an_outdated_view_cannot_take_over_but_still_finds_replaced_files() {
+    let (_mock, store) = bucket("s3");
+    let view = || RunReader::open(store.location()).unwrap();
+    let empty = view();
+    let writer = RunWriter::take_over_if_unchanged(&empty, SERIES).unwrap().unwrap();
+    assert!(RunWriter::take_over_if_unchanged(&empty, SERIES).unwrap().is_none());
+    writer.put("run.json", b"first").unwrap();
+    let outdated = view();
+    writer.put("run.json", b"second").unwrap();
+    assert_eq!(outdated.get("run.json").unwrap().unwrap(), b"second");
+}
+
+#[test]
 fn a_superseded_writer_cannot_add_events() {
     on_every_backend(|store| {
         assert_eq!(EventFile::read(store, "events").unwrap(), None);

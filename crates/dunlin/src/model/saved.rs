@@ -170,7 +170,7 @@ impl SavedModel {
         // The files may have been replaced while they were read. A failure is final once the card stays the same.
         for _ in 0..MAX_REREADS {
             let result = SavedModel::open_once(out, models);
-            if !matches!(result, Err(Error::Damaged(_) | Error::Usage(_))) {
+            if !result.as_ref().is_err_and(may_be_due_to_replacement) {
                 return result;
             }
             sleep(REPLACEMENT_WAIT);
@@ -582,6 +582,14 @@ fn write_model(
         &card.to_json(CardAdditions { parent, names_xxh3: names_xxh3.clone() })?,
     )?;
     Ok(Checksums { xxh3: card.xxh3, names_xxh3 })
+}
+
+/// Returns whether reading a model can fail with `error` because its files are being replaced.
+fn may_be_due_to_replacement(error: &Error) -> bool {
+    match error {
+        Error::Io { source, .. } => source.kind() == std::io::ErrorKind::StaleNetworkFileHandle,
+        _ => matches!(error, Error::Damaged(_) | Error::Usage(_) | Error::Data(_)),
+    }
 }
 
 /// Locks `out` until the result is dropped, which keeps two writers from mixing their files.

@@ -105,7 +105,11 @@ impl Failure {
 impl From<Failure> for std::io::Error {
     fn from(failure: Failure) -> std::io::Error {
         // Readers interpret `Other` and `InvalidData` as a damaged compressed file.
-        std::io::Error::new(ErrorKind::ConnectionAborted, failure.to_string())
+        let kind = match failure {
+            Failure::Changed => ErrorKind::StaleNetworkFileHandle,
+            _ => ErrorKind::ConnectionAborted,
+        };
+        std::io::Error::new(kind, failure.to_string())
     }
 }
 

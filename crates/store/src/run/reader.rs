@@ -18,11 +18,13 @@ pub struct Checkpoint {
 
 /// A view of an active or finished run. It takes no lock and writes nothing.
 ///
-/// The view of a bucket does not include later commits. Use [`EventFile::read`](crate::EventFile::read) for events.
+/// The view of a bucket does not include later commits, except as [`RunReader::get`] describes. Use [`EventFile::read`](crate::EventFile::read) for events.
 #[derive(Clone, Debug)]
 pub struct RunReader {
     store: Store,
-    published: Published,
+    pub(super) published: Published,
+    /// The position after the end of a bucket's commit log.
+    pub(super) next_position: Option<u64>,
 }
 
 impl RunReader {
@@ -32,8 +34,11 @@ impl RunReader {
     /// Returns an error if the bucket or the commit log in it cannot be read.
     pub fn open(location: impl AsRef<Path>) -> Result<RunReader> {
         let store = Store::open(location)?;
-        let published = if store.local_dir().is_some() { Published::default() } else { open_log(&store)?.1 };
-        Ok(RunReader { store, published })
+        if store.local_dir().is_some() {
+            return Ok(RunReader { store, published: Published::default(), next_position: None });
+        }
+        let (log, published) = open_log(&store)?;
+        Ok(RunReader { store, published, next_position: Some(log.next_position()) })
     }
 
     /// Returns the run's directory.
@@ -69,12 +74,20 @@ impl RunReader {
         }
     }
 
-    /// Returns the contents of the main file of a group, or of an ordinary file, or `None` if there is neither.
+    /// Returns the contents of the main file of a group, or of an ordinary file, or `None` if there is neither. If a later
+    /// commit has deleted the group, this reads its replacement.
     ///
     /// # Errors
     /// Returns the errors of [`Storage::get`].
     pub fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        self.files(name)?.get(name)
+        let contents = self.files(name)?.get(name)?;
+        match self.published.files.get(name) {
+            Some(id) if contents.is_none() => {
+                let latest = RunReader::open(self.store.location())?;
+                if latest.published.files.get(name) == Some(id) { Ok(None) } else { latest.get(name) }
+            }
+            _ => Ok(contents),
+        }
     }
 
     /// Returns whether [`RunReader::get`] would find `name`.

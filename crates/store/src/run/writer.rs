@@ -1,11 +1,12 @@
 //! The leader's access to a run.
 
 use super::install::Workspace;
-use super::{FILES, Id, Published, RunLog, Series, open_log};
+use super::{FILES, Id, Published, RunLog, RunReader, Series, open_log};
 use crate::commit_log::unique_node;
 use crate::store::local::cannot;
 use crate::store::{Storage, Store};
 use dunlin_error::{Error, Result};
+use dunlin_os::process::nonce;
 use dunlin_os::sync::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -99,14 +100,27 @@ impl RunWriter {
                 workspace.delete();
             }
         }
-        let (store, state) = (store.clone(), Arc::new(Mutex::new((log, published))));
-        Ok(RunWriter {
-            store,
-            series,
-            takeover: Takeover { term, node: takeover.node },
-            next_sequence: Arc::default(),
-            state,
-        })
+        Ok(RunWriter::new(store, series, Takeover { term, node: takeover.node }, (log, published)))
+    }
+
+    /// Works like [`RunWriter::take_over`], but returns `None` if the run is in a bucket and has changed since `view` was
+    /// opened.
+    ///
+    /// # Errors
+    /// Returns the errors of [`RunWriter::take_over`].
+    pub fn take_over_if_unchanged(view: &RunReader, series: Series) -> Result<Option<RunWriter>> {
+        let store = view.store();
+        let Some(term) = view.next_position else { return RunWriter::take_over(store, series).map(Some) };
+        let (mut log, node, published) = (RunLog::in_store(store), unique_node(), view.published.clone());
+        let has_won = log.take_over_at(term, &node, &published)?;
+        Ok(has_won.then(|| RunWriter::new(store, series, Takeover { term, node }, (log, published))))
+    }
+
+    fn new(store: &Store, series: Series, takeover: Takeover, state: (RunLog, Published)) -> RunWriter {
+        // If a run is deleted, the next one at its URL repeats its terms, and a paused upload must not replace its objects.
+        let first_sequence = if store.local_dir().is_some() { 0 } else { nonce() >> 24 };
+        let (next_sequence, state) = (Arc::new(first_sequence.into()), Arc::new(Mutex::new(state)));
+        RunWriter { store: store.clone(), series, takeover, next_sequence, state }
     }
 
     /// Returns the run's directory.
@@ -280,7 +294,12 @@ impl RunWriter {
             }
             None => is_checkpoint && obsolete.contains(entry),
         };
-        entries.iter().filter(is_garbage).try_for_each(|entry| directory.delete_all(entry))
+        let garbage: Vec<&String> = entries.iter().filter(is_garbage).collect();
+        // The listing may be that of a new run, if this one was deleted during a pause.
+        if garbage.is_empty() || !self.takeover.is_recorded_in(&self.store)? {
+            return Ok(());
+        }
+        garbage.into_iter().try_for_each(|entry| directory.delete_all(entry))
     }
 
     /// Adds the run's location to an error of the log, which knows only keys.
