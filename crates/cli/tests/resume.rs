@@ -2,7 +2,7 @@
 //! an uninterrupted run, on any number of workers.
 
 use crate::common::retry::{MissedWindow, missed_if, retry_if_missed};
-use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_exited, processes};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_contains, assert_exited, processes};
 use rustix::process::Signal;
 use std::ops::Range;
 use std::time::Duration;
@@ -689,4 +689,15 @@ fn run_with_the_earlier_hashing_resumes_and_predicts_with_it() {
         let output = dir.run_line(&format!("eval {run} padded.csv --json")).assert_exit(0);
         assert_eq!(output.json()["metrics"]["test_accuracy"], accuracy, "{run}");
     }
+}
+
+#[test]
+fn the_same_command_resumes_a_run_that_chose_one_worker() {
+    let (dir, train) =
+        (TestDir::new(), "train mf --train sample:ratings --workers 2 --checkpoint-epochs 1 --out run");
+    assert_contains(&dir.run_line(&format!("{train} --epochs 1")).assert_exit(0).err, "using one worker");
+    assert_eq!(
+        dir.run_line(&format!("{train} --epochs 2 --resume --json")).assert_exit(0).json()["epochs"],
+        2
+    );
 }

@@ -33,6 +33,13 @@ impl TrainFlags {
         let Some(run) = self.saved_run()? else { return Ok(self) };
         Ok(match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
+            // The same command started this run, but chose one worker.
+            _ if run.lanes == 1
+                && (TrainFlags { resume: false, ..self.clone() }).workers_are_only_a_hint() =>
+            {
+                let flags = TrainFlags { workers: None, ..self };
+                saved_flags(&run, &flags).overridden_by(&flags)
+            }
             _ => saved_flags(&run, &self).overridden_by(&self),
         })
     }
