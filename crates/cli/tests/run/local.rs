@@ -88,3 +88,13 @@ fn a_leader_that_fails_without_a_successor_fails_the_run() {
         TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", &script]].concat()).assert_exit(code);
     }
 }
+
+#[test]
+fn a_rank_that_has_finished_does_not_count_as_lost() {
+    let script = r#"case $RANK in
+        0) until grep -q exited .*.err; do sleep 0.05; done;;
+        1) echo $$ > pid;;
+        2) until test -s pid && ! kill -0 $(cat pid); do sleep 0.05; done; exit 9;;
+    esac"#;
+    TestDir::new().run(&["run", "-n", "3", "--min-workers", "2", "--", "sh", "-c", script]).assert_exit(0);
+}

@@ -152,7 +152,7 @@ impl LocalLauncher {
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
-        let (mut succeeded_at, mut finished_at) = (None, None);
+        let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
         let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover)?;
         // The ranks that may have missed the end of the run, such as late replacements.
         let mut late_ranks = BTreeSet::new();
@@ -175,6 +175,7 @@ impl LocalLauncher {
                 };
                 let was_last_leader = leader.record_exit(rank, exit_code(status));
                 if status.success() {
+                    successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.
                     succeeded_at = Some(now);
                     if has_failover || rank == 0 || self.node_rank > 0 {
                         finished_at.get_or_insert(now);
@@ -184,7 +185,7 @@ impl LocalLauncher {
                 }
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
-                } else if was_last_leader || others.len() + remote_ranks < self.min_ranks {
+                } else if was_last_leader || others.len() + successes + remote_ranks < self.min_ranks {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
                     }
