@@ -72,12 +72,12 @@ fn interrupt_saves_the_remote_run_after_a_worker_failure() {
     let mut running = start_remote(&dir, &ENDLESS_RUN.replace("--out", "--resume --out"));
     running.wait_for_stderr("epoch    3 ");
     kill_process(find_rank(&dir, 2), Signal::KILL).unwrap();
-    running.wait_for_stderr("hosts:hosts.txt 2 workers");
+    running.wait_for_stderr("hosts.txt 2 workers");
     running.signal(Signal::INT);
     let output = running.wait().assert_exit(3).assert_error(&["interrupted after epoch", "--resume"]);
     assert!(dir.path("there/checkpoints").is_dir(), "{output}");
     let output = start_remote(&dir, "train --out there --resume --seconds 1").wait().assert_exit(0);
-    assert!(output.err.contains("hosts:hosts.txt 3 workers"), "{output}");
+    assert!(output.err.contains("hosts.txt 3 workers"), "{output}");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
         let _ = find_process(&dir, is_on_host).map(|pid| kill_process(pid, Signal::KILL)); // it may have exited
     }
     running.wait_for_stderr("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
-    running.wait_for_stderr("hosts:hosts.txt 2 workers");
+    running.wait_for_stderr("hosts.txt 2 workers");
     running.signal(Signal::INT);
     running.wait().assert_exit(3).assert_error(&["interrupted"]);
 }
@@ -151,10 +151,10 @@ fn failed_rank_is_restarted_on_a_fresh_host() {
     kill_process(find_rank(&dir, 1), Signal::KILL).unwrap();
     // Simulate a fresh host with the same name.
     std::fs::remove_dir_all(dir.path("home-me@localhost/.cache")).unwrap();
-    running.wait_for_stderr("hosts:hosts.txt 2 workers");
+    running.wait_for_stderr("hosts.txt 2 workers");
     running.wait_for_stderr("cluster membership changed");
     running.wait_for("three workers", |running| {
-        (running.stderr().matches("hosts:hosts.txt 3 workers").count() == 2).then_some(())
+        (running.stderr().matches("hosts.txt 3 workers").count() == 2).then_some(())
     });
     running.signal(Signal::INT);
     running.wait().assert_exit(3).assert_error(&["interrupted"]);

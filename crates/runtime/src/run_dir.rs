@@ -16,12 +16,16 @@ use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
 use dunlin::train::Source;
-use dunlin::{Error, Result, checkpoint};
+use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 use dunlin_report::format::{file_list, plural};
 use dunlin_store::{EventFile, RunWriter, Staged, Store};
 use std::path::{Path, PathBuf};
 
+/// The directory with the record of a job on remote hosts, whose download will replace the run.
+pub(crate) const RECORD_DIR: &str = ".dunlin-job";
+/// The variable with the directory on the launcher's machine that the working directory of a remote rank mirrors.
+pub(crate) const LAUNCHER_DIRECTORY_VARIABLE: &str = "DUNLIN_LAUNCHER_DIRECTORY";
 const EVENTS: &str = "events.jsonl";
 const METADATA: &str = "run.json";
 /// The main file of the model, which is installed last.
@@ -94,14 +98,14 @@ impl RunDir {
     ) -> Result<RunDir> {
         let (store, fingerprint) = (Store::open(path)?, source.fingerprint().to_string());
         previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
-        let (events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
+        let (writer, events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
         let test_files = source.test_files();
         if had_previous_run && test_files > 0 {
             warn_about_lost_test_files(path, run, test_files);
         }
         Ok(RunDir {
-            writer: RunWriter::take_over(&store, checkpoint::SERIES)?,
+            writer,
             run: run.clone(),
             fingerprint,
             training_pairs: source.training_pairs(),
@@ -180,8 +184,10 @@ impl RunDir {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
             metadata.test_files = Some(self.test_files).filter(|count| *count > 1);
-            metadata.working_directory =
-                self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
+            let directory = std::env::var(LAUNCHER_DIRECTORY_VARIABLE).ok();
+            metadata.working_directory = self
+                .training_pairs
+                .and_then(|_| directory.or_else(|| std::env::current_dir().ok()?.to_str().map(String::from)));
             let json =
                 serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
             self.writer.put(METADATA, &json)?;

@@ -124,7 +124,7 @@ impl RunCommand {
         }
         let mut arguments = self.command[usize::from(self.command[0] == "dunlin")..].to_vec();
         let cluster = RemoteCluster::read(hosts, self.remote.options())?;
-        add_run_file_paths(&mut arguments)?;
+        add_run_file_output(&mut arguments)?;
         let flags = parse_train_flags(&arguments)?;
         let mut job = RemoteJob::new(arguments);
         job.is_elastic = matches!(flags.elastic.as_deref(), None | Some("auto"));
@@ -179,21 +179,14 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
     Ok(local.check()?.run)
 }
 
-/// Appends `--train`, `--test`, `--out` and `--resume` to `arguments` if only the run file sets them. The
-/// launcher rewrites paths only in the arguments, and it needs `--out` and `--resume` to transfer the run
-/// directory.
-fn add_run_file_paths(arguments: &mut Vec<String>) -> Result<()> {
+/// Appends `--out` and `--resume` to `arguments` if only the run file sets them. The launcher needs them to transfer the
+/// run directory.
+fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());
     }
     let flags = parse_train_flags(arguments)?;
     let run = check_locally(flags.clone())?;
-    if flags.train.is_empty() {
-        arguments.extend(run.train.lines().map(|source| format!("--train={source}")));
-    }
-    if let (true, Some(test)) = (flags.test.is_empty(), &run.test) {
-        arguments.extend(test.lines().map(|source| format!("--test={source}")));
-    }
     if let (None, Some(out)) = (flags.out, run.out) {
         arguments.push(format!("--out={}", out.display()));
     }

@@ -54,7 +54,7 @@ fn detached_job_restarts_rank_0_and_is_stopped_and_fetched() {
     wait_for(&format!("epoch {:4} ", epoch + 4), 1);
     kill_process(find_rank(&dir, 0), Signal::KILL).unwrap();
     wait_for("rank 0 at localhost failed; resuming from checkpoint epochs-", 1);
-    wait_for("hosts:hosts.txt 3 workers", 2);
+    wait_for("hosts.txt 3 workers", 2);
     job(&dir, "stop there").assert_exit(0);
     let log = logs.wait().assert_exit(0).out;
     assert!(!log.contains("--resume on all hosts"), "the agent restarts the ranks itself: {log}");
@@ -104,6 +104,43 @@ fn resume_fetches_a_finished_job_even_after_a_stalled_download() {
     let output = start_remote(&dir, &format!("{train} --resume")).wait().assert_exit(0);
     assert!(output.json()["model"] == "mf" && !output.err.contains("uploading"), "{output}");
     assert_local_model(&dir);
+}
+
+#[test]
+fn an_unfetched_job_is_not_taken_for_the_result_of_other_data() {
+    let dir = test_dir();
+    let train = format!("{SHORT_RUN} --checkpoint-epochs 1 --resume --out there");
+    let finish = || {
+        detach(&dir, SSH, &train).assert_exit(0);
+        job(&dir, "logs there --follow").assert_exit(0);
+    };
+    finish();
+    dir.run_line(&train).assert_exit(2).assert_error(&["a job on remote hosts uses this directory"]);
+    dir.write("r.tsv", dir.text("r.tsv") + "u1\ti2\t5\n");
+    finish();
+    let output = job(&dir, "fetch there").assert_exit(2).assert_error(&["the job has failed"]);
+    assert_contains(&output.err, "the training data");
+}
+
+#[test]
+fn a_download_removes_the_exports_of_an_earlier_model() {
+    let dir = test_dir();
+    dir.run_line(&format!("{SHORT_RUN} --checkpoint-epochs 1 --out there")).assert_exit(0);
+    assert!(dir.path("there/users.tsv").exists());
+    start_remote(&dir, "train --out there --resume --epochs 4 --exports off").wait().assert_exit(0);
+    assert!(!dir.path("there/users.tsv").exists());
+}
+
+#[test]
+fn a_job_that_is_still_uploading_cannot_be_stopped() {
+    let dir = test_dir();
+    let wait = "touch uploading; until test -e proceed; do sleep 0.05; done";
+    dir.write("login.sh", format!("case $2 in *'read -r token'*) {wait};; esac\n{LOGIN_SCRIPT}"));
+    let mut running = start_remote(&dir, &format!("{SHORT_RUN} --out there"));
+    running.wait_for("the upload", |_| dir.path("uploading").exists().then_some(()));
+    job(&dir, "stop there").assert_exit(2).assert_error(&["has not started"]);
+    dir.write("proceed", "");
+    running.wait().assert_exit(0);
 }
 
 #[test]

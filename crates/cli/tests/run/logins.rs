@@ -65,7 +65,7 @@ fn a_damaged_download_keeps_the_remote_model() {
         assert!(!dir.path("out/model.safetensors").exists());
         let remote_dir =
             entries(&dir, "home-localhost/.cache/dunlin").into_iter().find(|path| path.is_dir()).unwrap();
-        assert_model(&dir, remote_dir.join("out").to_str().unwrap());
+        assert_model(&dir, remote_dir.join("files/out").to_str().unwrap());
     }
 }
 
@@ -142,14 +142,41 @@ fn symlinked_data_works_with_a_custom_remote_dir_and_program() {
 }
 
 #[test]
-fn inputs_that_collide_on_the_hosts_are_rejected() {
+fn directories_and_patterns_select_the_same_files_on_the_hosts() {
     let dir = test_dir();
-    std::fs::create_dir_all(dir.path("a/b")).unwrap();
-    dir.write("a/r.tsv", "u1\ti1\t3\n");
-    start_remote(&dir, &format!("{TRAIN} --test a/b/../r.tsv"))
+    for name in ["job/data", "data", "other/place"] {
+        std::fs::create_dir_all(dir.path(name)).unwrap();
+    }
+    let ratings = dir.text("r.tsv");
+    dir.write("job/data/r.tsv", &ratings).write("job/r.txt", &ratings).write("data/test.tsv", "u1\ti2\t3\n");
+    let run_in = |directory: &str, arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_dunlin"));
+        let output = command.args(arguments).current_dir(dir.path(directory)).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let absolute = dir.path("*/data/r.tsv").display().to_string();
+    let launcher = ["run", "--hosts", "../hosts.txt", "--ssh", "sh ../login.sh", "--"];
+    for (source, out) in [("data", "a"), ("*.txt", "b"), (&absolute, "c")] {
+        let train = TRAIN.split(' ').map(|word| if word == "r.tsv" { source } else { word });
+        let output = ["--test", "../data/test.tsv", "--out", &format!("../{out}")].map(String::from);
+        run_in(
+            "job",
+            &Vec::from_iter(launcher.into_iter().chain(train).chain(output.iter().map(String::as_str))),
+        );
+        assert_model(&dir, out);
+        // This reads the training data at its recorded location.
+        run_in("other/place", &["recommend", &format!("../../{out}"), "u1"]);
+    }
+}
+
+#[test]
+fn a_parent_that_the_hosts_cannot_read_is_rejected() {
+    let dir = test_dir();
+    dir.run_line(&format!("{TRAIN} --out parent")).assert_exit(0);
+    start_remote(&dir, &format!("{TRAIN} --from parent"))
         .wait()
         .assert_exit(2)
-        .assert_error(&["same path on the hosts"]);
+        .assert_error(&["is not uploaded"]);
 }
 
 #[test]

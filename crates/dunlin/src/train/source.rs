@@ -389,7 +389,7 @@ impl Source {
             if fingerprint != self.fingerprint {
                 return Err(Error::Usage(format!(
                     "the training data that rank {} on host {host} read from {} differs from that of \
-                     rank 0; every host needs an identical copy at the same path",
+                     rank 0; every host needs an identical copy at the same path, which must not change during the run",
                     message.from, run.train
                 )));
             }

@@ -9,15 +9,17 @@
 
 use crate::data::{Pairing, source_files, to_relative_path};
 use crate::run::Run;
+use crate::table::io::checksum;
 use crate::util::channel::STAGING;
 use crate::util::humanize::format_bytes;
 use crate::util::location::{is_remote, is_stdin_or_builtin};
 use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// Size of a chunk in bytes.
 const CHUNK_BYTES: u64 = 4 << 20;
@@ -78,7 +80,7 @@ pub fn stage_inputs(
         downstream.receive_file(
             comm,
             chain[position - 1],
-            &staged.dir.path().join(to_relative_path(Path::new(name))),
+            &staged_location(staged.dir.path(), Path::new(name)),
         )?;
     }
     downstream.wait(comm, 0).map(|()| Some(staged))
@@ -98,11 +100,25 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Returns the location of a file, directory or pattern under `dir`. Paths that start from different directories, such as
+/// `data` and `../data`, are kept apart.
+fn staged_location(dir: &Path, path: &Path) -> PathBuf {
+    let parts = |path: &Path| -> Vec<OsString> {
+        path.components()
+            .filter(|part| *part != Component::CurDir)
+            .map(|part| part.as_os_str().into())
+            .collect()
+    };
+    let (all_parts, relative) = (parts(path), to_relative_path(path));
+    let start: PathBuf = all_parts[..all_parts.len() - parts(&relative).len()].iter().collect();
+    dir.join(checksum(start.as_os_str().as_encoded_bytes())).join(relative)
+}
+
 /// Returns `run` with its local input paths moved under `dir`.
 fn with_staged_paths(run: &Run, dir: &Path) -> Run {
     let staged_path = |path: &Path| match is_remote(&path.to_string_lossy()) {
         true => path.to_path_buf(),
-        false => dir.join(to_relative_path(path)),
+        false => staged_location(dir, path),
     };
     let staged_line = |line: &str| match is_stdin_or_builtin(line) {
         true => line.into(),

@@ -1,7 +1,7 @@
 //! Trains on remote hosts that need only SSH access.
 //!
 //! 1. The launcher uploads the current executable to every host and the data to the first one, keeping
-//!    the relative paths.
+//!    the relative paths (`layout`).
 //! 2. On each host, it starts an *agent*, which runs and restarts the ranks there. Rank 0 runs on the first
 //!    host. From then on, the job does not need the launcher.
 //! 3. An *attached* launcher forwards the output of rank 0 and downloads checkpoints. Any later launcher can
@@ -19,6 +19,7 @@ mod download;
 mod host;
 mod host_file;
 mod job;
+mod layout;
 mod monitor;
 mod probe;
 mod record;
@@ -33,21 +34,23 @@ pub use shell::{DEFAULT_SSH_COMMAND, Ssh};
 pub use status::JobStatus;
 
 use crate::console::log_line;
-use crate::launcher::process::current_executable;
+use crate::launcher::process::{current_executable, flag_value};
 use crate::output_paths::check_directory;
 use crate::run_dir::{check_no_foreign_files, contains_run};
 use agent::{AgentConfig, AgentState};
 use dunlin::checkpoint;
-use dunlin::data::to_relative_path;
+use dunlin::data::Pairing;
 use dunlin::run::Run;
+use dunlin::table::io::checksum;
 use dunlin::util::humanize::format_bytes;
+use dunlin::util::location::{is_remote, is_stdin_or_builtin};
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use host::{Deployment, Member};
+use layout::Layout;
 use record::JobRecord;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// A function that parses and validates the arguments of a `train` command.
 pub type Resolver<'a> = &'a dyn Fn(&[String]) -> Result<Run>;
@@ -74,6 +77,21 @@ impl RemoteJob {
     /// Returns the run directory, unless the job has none or writes to a bucket.
     fn local_out(&self) -> Option<&Path> {
         self.out.as_deref().filter(|out| !dunlin_store::is_url(&out.to_string_lossy()))
+    }
+
+    fn run_file(&self) -> Option<&Path> {
+        self.arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(Path::new)
+    }
+
+    /// Returns a checksum of the locations, sizes and modification times of the run file and the `data`.
+    fn input_version(&self, data: &[PathBuf]) -> String {
+        let version = |path: &Path| {
+            let file = path.metadata().ok()?;
+            Some((path.canonicalize().ok()?, file.len(), file.modified().ok()?))
+        };
+        let versions: Vec<_> =
+            data.iter().map(PathBuf::as_path).chain(self.run_file()).map(version).collect();
+        checksum(agent::encode(&versions).as_bytes())
     }
 
     /// Returns whether `other` is the same command, apart from `--resume`.
@@ -113,7 +131,7 @@ impl RemoteCluster {
         }
         let name = job.out.clone().unwrap_or_default();
         let has_custom_ssh = self.options.ssh != Ssh::default();
-        match self.find_earlier(&job)? {
+        match self.find_earlier(&job, resolve)? {
             Some(earlier) if !detaches => return earlier.attach(resolve),
             Some(_) => {}
             None if !detaches => return self.start(job, resolve)?.follow(resolve),
@@ -129,7 +147,7 @@ impl RemoteCluster {
 
     /// Returns the earlier job with the same `--out` if it is running or has already done the work of `job`. Any
     /// other is fetched, so that `job` resumes from its latest checkpoint.
-    fn find_earlier(&self, job: &RemoteJob) -> Result<Option<Job>> {
+    fn find_earlier(&self, job: &RemoteJob, resolve: Resolver<'_>) -> Result<Option<Job>> {
         let Some(out) = &job.out else { return Ok(None) };
         let Some(mut earlier) = Job::find(out, self.options.ssh.clone())? else { return Ok(None) };
         let (name, login) = (out.display(), earlier.hosts[0].login.clone());
@@ -140,7 +158,10 @@ impl RemoteCluster {
             )));
         }
         earlier.lock()?;
-        let is_same_command = job.is_same_command(&earlier.record.job);
+        // The hosts have their own copies, so the local inputs may have been deleted since.
+        let data = resolve(&job.arguments).and_then(|run| dunlin::train::staging::files(&run));
+        let is_same_job = job.is_same_command(&earlier.record.job)
+            && data.ok().is_none_or(|data| job.input_version(&data) == earlier.record.input_version);
         let state = match earlier.hosts[0].status(false) {
             Ok(status) => status.state,
             Err(error) if self.members.iter().any(|member| member.login == login) => {
@@ -157,13 +178,13 @@ impl RemoteCluster {
         };
         log_line(&format!("dunlin: the job on {login} {}", state.describe()));
         let has_finished = state == AgentState::Exited(Some(0));
-        if state == AgentState::Running && !is_same_command {
+        if state == AgentState::Running && !is_same_job {
             return Err(Error::Usage(format!(
-                "{name}: the running job has other options; follow it with `dunlin job attach {name}`, or end it \
+                "{name}: the running job has other options or input files; follow it with `dunlin job attach {name}`, or end it \
                  with `dunlin job stop {name}` and resume with the new options"
             )));
         }
-        if state == AgentState::Running || (has_finished && is_same_command) {
+        if state == AgentState::Running || (has_finished && is_same_job) {
             return Ok(Some(earlier));
         }
         earlier.collect(has_finished).map(|_| None)
@@ -180,12 +201,11 @@ impl RemoteCluster {
         let run = resolve(&job.arguments)?;
         out.map_or(Ok(()), |out| check_download_target(out, &run))?;
         let data = dunlin::train::staging::files(&run)?;
-        let mut files = data.clone();
-        files.extend(job.arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(PathBuf::from));
-        files.extend(out.filter(|out| job.resume && out.exists()).map(PathBuf::from));
-        files.sort();
-        files.dedup();
-        check_remote_paths(&run, &files)?;
+        check_reachable_paths(&job, &run)?;
+        let files: Vec<&Path> =
+            job.run_file().into_iter().chain(out.filter(|out| job.resume && out.exists())).collect();
+        let paths = local_paths(&job, &run);
+        let layout = Layout::new(paths.iter().copied().chain(data.iter().map(PathBuf::as_path)))?;
         if let Some(out) =
             out.filter(|out| job.resume && !checkpoint::any(out) && !out.join("model.json").exists())
         {
@@ -195,30 +215,42 @@ impl RemoteCluster {
             ));
         }
         let agent = AgentConfig {
-            arguments: job.arguments.iter().map(|argument| remote_argument(argument, &files, out)).collect(),
-            run_dir: out.map(to_relative_path),
+            arguments: remote_arguments(&job, &run, &layout),
+            working_directory: layout.on_host(Path::new(".")),
+            launcher_directory: layout.working_directory.clone(),
+            run_dir: out.map(|out| layout.on_host(out)),
             run_url: job.out.clone().filter(|_| out.is_none()),
             // A rank can join only through a checkpoint, and the log of `--log-order` cannot be continued.
             restarts: job.is_elastic && job.out.is_some() && run.log_order.is_none(),
             ..AgentConfig::default()
         };
         let mut deployment = Deployment::new(self.members, &self.options)?;
-        files.retain(|file| !data.contains(file));
-        (deployment.files, deployment.data) = (files, data);
+        deployment.files = files.iter().map(|file| layout.below_root(file)).collect();
+        deployment.data = data.iter().map(|file| layout.below_root(file)).collect();
+        deployment.root = layout.root;
         let machines = plural(deployment.hosts(&self.options.ssh).len(), "machine");
-        log_line(&format!("dunlin: uploading {} to {machines}", describe_upload(&deployment.data)?));
-        let directory = std::env::current_dir().map_err(Error::io("cannot locate the working directory"))?;
-        let has_custom_ssh = self.options.ssh != Ssh::default();
-        let record = JobRecord { format: record::FORMAT, directory, job, deployment, agent, has_custom_ssh };
+        log_line(&format!("dunlin: uploading {} to {machines}", describe_upload(&data, &self.options)?));
+        let record = JobRecord {
+            format: record::FORMAT,
+            directory: layout.working_directory,
+            input_version: job.input_version(&data),
+            job,
+            deployment,
+            agent,
+            has_custom_ssh: self.options.ssh != Ssh::default(),
+        };
         Job::start(record, self.options.ssh)
     }
 }
 
 /// Describes the upload of the executable and `data`, for the log.
-fn describe_upload(data: &[PathBuf]) -> Result<String> {
+fn describe_upload(data: &[PathBuf], options: &RemoteOptions) -> Result<String> {
     let bytes = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
     let size = |files: &[PathBuf]| format_bytes(files.iter().map(bytes).sum::<u64>() as f64);
-    let program = format!("the executable ({})", size(&[current_executable()?]));
+    let program = match options.remote_program {
+        Some(_) => "the job".into(),
+        None => format!("the executable ({})", size(&[current_executable()?])),
+    };
     Ok(match data.len() {
         0 => program,
         count => {
@@ -231,8 +263,8 @@ fn describe_upload(data: &[PathBuf]) -> Result<String> {
 /// check this, because it sees only the remote directory.
 fn check_download_target(out: &Path, run: &Run) -> Result<()> {
     // Without a final directory name, the run directory would be the remote working directory, which also
-    // holds the data and the shared secret.
-    if to_relative_path(out).file_name().is_none() {
+    // holds the data.
+    if out.file_name().is_none() {
         return Err(Error::Usage(format!(
             "--out {}: with --hosts, the path must end in a directory name, such as {}",
             out.display(),
@@ -243,19 +275,15 @@ fn check_download_target(out: &Path, run: &Run) -> Result<()> {
     if contains_run(out) { Ok(()) } else { check_no_foreign_files(out, run) }
 }
 
-/// Rejects input `files` that would overwrite each other on the hosts, and output that would never be
-/// downloaded.
-fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
-    let mut uploads = BTreeMap::new();
-    for file in files {
-        let other = uploads.insert(Path::new(".").join(to_relative_path(file)), file);
-        if let Some(other) = other.filter(|other| other.canonicalize().ok() != file.canonicalize().ok()) {
-            return Err(Error::Usage(format!(
-                "{} and {} would have the same path on the hosts; use absolute paths for both",
-                other.display(),
-                file.display()
-            )));
-        }
+/// Rejects input that the hosts would never get, and output that would never be downloaded.
+fn check_reachable_paths(job: &RemoteJob, run: &Run) -> Result<()> {
+    if let Some(parent) = flag_value(&job.arguments, "--from")
+        .filter(|parent| !is_remote(parent) && Path::new(parent).is_relative())
+    {
+        return Err(Error::Usage(format!(
+            "--from {parent}: the parent is not uploaded to the hosts; give its URL, or its absolute path on a file \
+             system that all hosts share"
+        )));
     }
     let is_downloaded = |path: &Path| run.out.as_ref().is_some_and(|out| path.starts_with(out));
     match &run.log_order {
@@ -267,41 +295,41 @@ fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
     }
 }
 
-/// Rewrites an argument for the remote hosts. Input files, patterns and the run directory are moved into the
-/// working directory if they are outside it.
-fn remote_argument(argument: &str, files: &[PathBuf], out: Option<&Path>) -> String {
-    let (flag, value) = match argument.split_once('=').filter(|_| argument.starts_with("--")) {
-        Some((flag, value)) => (format!("{flag}="), value),
-        None => (String::new(), argument),
-    };
-    let path = Path::new(value);
-    let directory = if value.contains(['*', '?', '[']) { path.parent().unwrap_or(path) } else { path };
-    let contains_inputs = || files.iter().any(|file| file.starts_with(directory));
-    let is_outside = path.is_absolute() || path.components().any(|part| part == Component::ParentDir);
-    match is_outside && (out == Some(path) || contains_inputs()) {
-        true => format!("{flag}{}", to_relative_path(path).display()),
-        false => argument.into(),
+/// Returns the local paths and patterns of `run` that refer to uploaded or downloaded files, as the user wrote them.
+fn local_paths<'a>(job: &'a RemoteJob, run: &'a Run) -> Vec<&'a Path> {
+    let sources = run.train.lines().chain(run.test.iter().flat_map(|test| test.lines()));
+    let mut paths: Vec<&Path> =
+        sources.filter(|source| !is_stdin_or_builtin(source)).map(Path::new).collect();
+    paths.extend(run.read.vocabulary.as_deref().into_iter().chain(job.run_file()).chain(job.local_out()));
+    paths.extend(
+        run.log_order.as_deref().filter(|log| job.local_out().is_some_and(|out| log.starts_with(out))),
+    );
+    if let Pairing::File(pairs) = &run.read.pairing {
+        paths.push(pairs);
     }
+    paths.retain(|path| !is_remote(&path.to_string_lossy()));
+    paths
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_outside_the_working_directory_are_made_relative() {
-        let files = [PathBuf::from("/data/a.csv"), PathBuf::from("../b.csv"), PathBuf::from("c/d.csv")];
-        let out = Path::new("/runs/x");
-        for (local, expected) in [
-            ("/data/a.csv", "data/a.csv"),
-            ("--train=/data/*.csv", "--train=data/*.csv"),
-            ("../b.csv", "b.csv"),
-            ("c/d.csv", "c/d.csv"),
-            ("/runs/x", "runs/x"),
-            ("/elsewhere", "/elsewhere"),
-            ("--set", "--set"),
-        ] {
-            assert_eq!(remote_argument(local, &files, Some(out)), expected);
+/// Returns the arguments of `job` with paths that are valid on the hosts.
+fn remote_arguments(job: &RemoteJob, run: &Run, layout: &Layout) -> Vec<String> {
+    let mut arguments = job.arguments.clone();
+    // Sources that only a run file or a resumed run names may have to be rewritten too.
+    for (flag, source) in [("--train", Some(&run.train)), ("--test", run.test.as_ref())] {
+        if flag_value(&arguments, flag).is_none() {
+            arguments
+                .extend(source.iter().flat_map(|source| source.lines()).map(|line| format!("{flag}={line}")));
         }
     }
+    let paths = local_paths(job, run);
+    let is_local = |value: &str| paths.iter().any(|path| path.as_os_str() == value);
+    let rewrite = |argument: &String| {
+        // The value is the whole argument, or follows the name of a flag or a setting.
+        let mut starts = std::iter::once(0).chain(argument.match_indices('=').map(|(index, _)| index + 1));
+        match starts.find(|start| is_local(&argument[*start..])).map(|start| argument.split_at(start)) {
+            Some((name, value)) => format!("{name}{}", layout.portable(Path::new(value)).display()),
+            None => argument.clone(),
+        }
+    };
+    arguments.iter().map(rewrite).collect()
 }

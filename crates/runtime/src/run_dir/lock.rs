@@ -1,6 +1,6 @@
 //! The single writer of a run directory, and the checks that keep a run from overwriting other files.
 
-use super::{CARD, EVENTS, METADATA};
+use super::{CARD, EVENTS, METADATA, RECORD_DIR};
 use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
@@ -8,7 +8,7 @@ use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use dunlin_pipeline::ledger;
 use dunlin_report::format::file_list;
-use dunlin_store::{EventFile, RunReader, Store};
+use dunlin_store::{EventFile, RunReader, RunWriter, Store};
 use std::path::Path;
 
 /// The fixed file names that a run writes. Models also export files ending in `.tsv` or `.txt`.
@@ -22,8 +22,8 @@ const RUN_FILES: [&str; 7] = [
     "checkpoints",
 ];
 
-/// Opens the event log in `store` for `run`, whose training data has the given `fingerprint`, and returns whether the
-/// directory already held this run. A local log stays locked until it is closed or the process exits.
+/// Takes over `store` for `run`, whose training data has the given `fingerprint`. Returns its writer, its event log and
+/// whether it already held this run. A local log stays locked until it is closed or the process exits.
 ///
 /// An elected leader does not wait for the lock of its predecessor, and a bucket has no locks. In both cases, opening
 /// the log deposes its writer, so every check comes first.
@@ -36,7 +36,7 @@ pub(super) fn acquire(
     run: &Run,
     fingerprint: &str,
     control: &RunControl,
-) -> Result<(EventFile, bool)> {
+) -> Result<(RunWriter, EventFile, bool)> {
     let (path, is_local) = (store.location(), store.local_dir().is_some());
     let locked = if is_local { lock(store, run, control)? } else { None };
     let reader = RunReader::open(path)?;
@@ -76,6 +76,14 @@ pub(super) fn acquire(
             return Err(Error::Usage(format!("{store}: this directory already contains a run; {hint}")));
         }
     }
+    let mut writer = None;
+    if !is_local && !has_run {
+        // Another run may have started since the checks, and must not be deposed without them.
+        writer = RunWriter::take_over_if_unchanged(&reader, checkpoint::SERIES)?;
+        if writer.is_none() {
+            return acquire(store, run, fingerprint, control);
+        }
+    }
     let file = match locked {
         Some(file) => file,
         None => {
@@ -87,11 +95,18 @@ pub(super) fn acquire(
         }
     };
     control.claim_directory(path);
-    Ok((file, is_used || has_checkpoint))
+    let writer = writer.map_or_else(|| RunWriter::take_over(store, checkpoint::SERIES), Ok)?;
+    Ok((writer, file, is_used || has_checkpoint))
 }
 
 /// Locks the event log of a local directory. Returns `None` if it is locked and `run` may depose its writer.
 fn lock(store: &Store, run: &Run, control: &RunControl) -> Result<Option<EventFile>> {
+    if store.location().join(RECORD_DIR).join("job.json").exists() {
+        return Err(Error::Usage(format!(
+            "{store}: a job on remote hosts uses this directory; end it with `dunlin job stop` and `dunlin job fetch`, or \
+             abandon it by deleting {RECORD_DIR} there"
+        )));
+    }
     if store.size(EVENTS)?.is_none() {
         check_no_foreign_files(store.location(), run)?; // check before creating anything
     }

@@ -1,10 +1,10 @@
 //! The launcher's choice of a coordinator, and the job that it enters in the election.
 
 use super::SpotLauncher;
-use super::environment::flag_value;
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::election::{ADVERTISE_VARIABLE, Coordinator, Elector, Signature, Verdict};
+use crate::launcher::process::flag_value;
 use crate::timeouts::Timeouts;
 use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
 use dunlin::table::io::checksum;

@@ -3,6 +3,7 @@
 use super::SpotLauncher;
 use crate::console::log_line;
 use crate::election::Coordinator;
+use crate::launcher::process::flag_value;
 use crate::run_dir::contains_run;
 use crate::spot_inputs::read_prices;
 use dunlin::comm::time::unix_time;
@@ -185,15 +186,5 @@ impl SpotLauncher {
         let text =
             std::fs::read_to_string(file).map_err(Error::io(format!("cannot read {}", file.display())))?;
         Ok(text.trim().into())
-    }
-}
-
-/// Returns the value of `flag` in `command`, written as `--flag value` or `--flag=value`.
-pub(super) fn flag_value(command: &[String], flag: &str) -> Option<String> {
-    let index =
-        command.iter().position(|argument| argument == flag || argument.starts_with(&format!("{flag}=")))?;
-    match command[index].split_once('=') {
-        Some((_, value)) => Some(value.into()),
-        None => command.get(index + 1).cloned(),
     }
 }

@@ -37,6 +37,12 @@ pub(super) struct AgentConfig {
     pub(super) ranks: Vec<usize>,
     /// The `train` command, with the paths that it has on the hosts.
     pub(super) arguments: Vec<String>,
+    /// The working directory of the ranks. Like `run_dir`, it is relative to the job's directory.
+    #[serde(default)]
+    pub(super) working_directory: PathBuf,
+    /// The directory on the launcher's machine that it mirrors.
+    #[serde(default)]
+    pub(super) launcher_directory: PathBuf,
     /// The run directory on the first host, unless the run has none or writes to a bucket.
     pub(super) run_dir: Option<PathBuf>,
     /// The run's location if it is in a bucket instead.

@@ -4,8 +4,9 @@
 //! earlier download.
 
 use super::host::RemoteHost;
-use super::record::RECORD_DIR;
 use super::shell::quote;
+use crate::run_dir::RECORD_DIR;
+use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::fs::sync_dir;
 use std::collections::BTreeSet;
@@ -43,7 +44,7 @@ pub(super) fn verified_directory(host: &RemoteHost, remote: &str, out: &Path) ->
             out.join(name).display()
         )));
     }
-    staging.commit(out).map(|()| true)
+    staging.remove_outdated_files(out).and_then(|()| staging.commit(out)).map(|()| true)
 }
 
 /// Downloads the directory of a running job if its latest checkpoint is not in `out` yet. Returns the name of
@@ -96,6 +97,19 @@ impl StagingDir {
             (header.trim() != "absent").then(|| extract(reader, &staging.0)).transpose()
         })?;
         Ok(bytes.map(|bytes| (staging, bytes)))
+    }
+
+    /// Removes the files in `out` that describe an earlier model, if the download has a model without them.
+    fn remove_outdated_files(&self, out: &Path) -> Result<()> {
+        let metadata =
+            RunMetadata::read(&self.0, dunlin_models::MODELS)?.filter(|_| self.0.join("model.json").exists());
+        let Some(RunMetadata { run, .. }) = metadata else { return Ok(()) };
+        let names = dunlin_models::find(&run.model)?.exports.iter().chain(&["evaluation.json"]);
+        let mut outdated = names.filter(|name| !self.0.join(name).exists()).map(|name| out.join(name));
+        outdated.try_for_each(|path| match fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.map_err(Error::io(format!("cannot remove {}", path.display()))),
+        })
     }
 
     /// Moves the files into `out`. The downloaded checkpoints, which are the latest two, replace all others.

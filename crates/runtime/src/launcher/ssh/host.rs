@@ -3,9 +3,10 @@
 use super::agent::{self, AgentConfig, AgentStatus, Entry, Request};
 use super::connection::Input;
 use super::download::STAGING_DIR;
-use super::record::RECORD_DIR;
+use super::layout::MIRROR_DIR;
 use super::shell::{Script, Ssh, quote};
 use crate::launcher::process::current_executable;
+use crate::run_dir::RECORD_DIR;
 use dunlin::comm::rendezvous::processes::random_token;
 use dunlin::table::io::checksum_of_file;
 use dunlin::{Error, Result};
@@ -22,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub struct RemoteOptions {
     pub(super) ssh: Ssh,
     remote_dir: String,
-    remote_program: Option<String>,
+    pub(super) remote_program: Option<String>,
 }
 
 impl RemoteOptions {
@@ -53,6 +54,9 @@ pub(super) struct Deployment {
     remote_program: Option<String>,
     /// The checksum of the executable. A host that already has it skips the upload.
     program_hash: String,
+    /// The local directory to which `files` and `data` are relative.
+    #[serde(default)]
+    pub(super) root: PathBuf,
     /// The files that every host receives.
     pub(super) files: Vec<PathBuf>,
     /// The data files. Only the host of rank 0 receives them, and the ranks distribute the data.
@@ -68,6 +72,7 @@ impl Deployment {
             remote_dir: options.remote_dir.clone(),
             remote_program: options.remote_program.clone(),
             program_hash: checksum_of_file(&current_executable()?)?,
+            root: PathBuf::new(),
             files: Vec::new(),
             data: Vec::new(),
         })
@@ -174,7 +179,7 @@ impl RemoteHost {
         );
         self.script(&script).with_input(Box::new(file)).output().map(drop).map_err(|error| {
             Error::Usage(format!(
-                "{error}; cannot run the uploaded executable. If {} is full or mounted noexec, choose another directory with \
+                "{error}; cannot upload or run the executable. If {} is full or mounted noexec, choose another directory with \
                  --remote-dir; on a different architecture, install dunlin there and pass --remote-program",
                 self.deployment.remote_dir
             ))
@@ -200,7 +205,7 @@ impl RemoteHost {
     }
 
     fn upload_files(&self, token: &str) -> Result<()> {
-        let Deployment { members, files, data, .. } = &*self.deployment;
+        let Deployment { members, root, files, data, .. } = &*self.deployment;
         let files: Vec<&PathBuf> = files.iter().chain(data.iter().filter(|_| self.ranks[0] == 0)).collect();
         let addresses: Vec<String> = members.iter().map(|member| quote(&member.address)).collect();
         // The token precedes the archive on standard input, which keeps it out of process listings. It is
@@ -209,7 +214,11 @@ impl RemoteHost {
             r#"cd {} && read -r token && {} && printf '%s\n' {} > hosts.txt && umask 077 &&
             printf %s "$token" > token.txt"#,
             quote(&self.work_dir),
-            if files.is_empty() { "true" } else { "tar -xf -" },
+            if files.is_empty() {
+                "true".into()
+            } else {
+                format!("mkdir -p {MIRROR_DIR} && tar -C {MIRROR_DIR} -xf -")
+            },
             addresses.join(" ")
         );
         let (script, token) = (self.script(&script), Cursor::new(format!("{token}\n")));
@@ -218,7 +227,9 @@ impl RemoteHost {
         }
         let mut tar = Command::new("tar");
         // -h uploads the targets of symbolic links.
-        tar.args(["-chf", "-", "--exclude", RECORD_DIR, "--exclude", STAGING_DIR, "--"]).args(files);
+        tar.args(["-chf", "-", "--exclude", RECORD_DIR, "--exclude", STAGING_DIR, "--"])
+            .args(files)
+            .current_dir(root);
         let tar = tar.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut tar = tar.map_err(Error::io("cannot start tar"))?;
         let archive = tar.stdout.take().map_or(Box::new(io::empty()) as Input, |stdout| Box::new(stdout));

@@ -70,6 +70,10 @@ impl Job {
         let token = random_token()?;
         signals::install_in_launcher();
         job.lock()?;
+        if job.record_dir.as_ref().map_or(Ok(None), RecordDir::read)?.is_some() {
+            let text = "another launcher has just started a job here; choose another directory with --out";
+            return Err(Error::Usage(format!("{}: {text}", job.name.display())));
+        }
         job.record_dir.iter().try_for_each(|record_dir| record_dir.write(&job.record))?;
         let on_all_hosts = |work: &(dyn Fn(&RemoteHost) -> Result<()> + Sync)| {
             let result: Result<()> = RemoteHost::in_parallel(&job.hosts, work).into_iter().collect();
@@ -136,8 +140,15 @@ impl Job {
     /// Stops the job with a checkpoint, and waits until it has ended on all hosts that are reachable.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if the first host is unreachable.
+    /// Returns [`Error::Usage`] if the first host is unreachable, or if the job has not started there.
     pub fn stop(&self) -> Result<()> {
+        if self.hosts[0].status(false)?.state == AgentState::Missing {
+            let (login, name) = (&self.hosts[0].login, self.name.display());
+            return Err(Error::Usage(format!(
+                "the job has not started on {login}; if its launcher is still uploading, interrupt that or retry, and \
+                 otherwise remove the job with `dunlin job fetch {name}`"
+            )));
+        }
         self.hosts[0].stop(true)?;
         self.stop_workers();
         Ok(())
@@ -152,7 +163,8 @@ impl Job {
     /// deletes its files on the hosts. Returns a description of the result.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if another launcher is attached or the download fails.
+    /// Returns [`Error::Usage`] if another launcher is attached or the download fails. If the job has failed, returns an
+    /// error with its exit code after the download.
     pub fn fetch(mut self) -> Result<String> {
         self.lock()?;
         let (status, name) = (self.hosts[0].status(false)?, self.name.display().to_string());
@@ -172,18 +184,27 @@ impl Job {
             status.last_message.iter().for_each(|message| log_line(message)); // the log is about to be deleted
         }
         let exists = self.collect(status.state == AgentState::Exited(Some(0)))?;
-        Ok(match (exists, self.out.is_some()) {
+        let text = match (exists, self.out.is_some()) {
             (true, _) => format!("the job {summary}; downloaded it to {name}"),
             (false, true) => format!("the job {summary}; there was nothing to download"),
             (false, false) => format!("the job {summary}; its output is in {name}"),
-        })
+        };
+        let status = match status.state {
+            AgentState::Exited(Some(code)) => u8::try_from(code).unwrap_or(1),
+            _ => RankFailure::GONE,
+        };
+        match status {
+            0 | RankFailure::INTERRUPTED => Ok(text),
+            _ => Err(dunlin::comm::Error::Failed { status, text }.into()),
+        }
     }
 
     /// Downloads the run directory of a job that has ended, and then deletes the job. Returns whether there was
     /// a run directory.
     pub(super) fn collect(&mut self, has_succeeded: bool) -> Result<bool> {
         let exists = self.download(has_succeeded).inspect_err(|_| self.stop_workers())?;
-        self.remove(0);
+        let cleaned = self.remove(0);
+        self.hosts.iter().filter(|host| !cleaned.contains(&host.login)).for_each(warn_about_remaining_files);
         Ok(exists)
     }
 
@@ -294,7 +315,7 @@ impl Job {
         let options = deployment.options(self.ssh);
         let members: Vec<_> =
             deployment.members.into_iter().filter(|member| survivors.contains(&member.login)).collect();
-        let (RemoteHost { login, work_dir, .. }, name) = (&self.hosts[0], self.name.display());
+        let (login, name) = (&self.hosts[0].login, self.name.display());
         if members.is_empty() {
             let text =
                 format!("rank 0 at {login} failed, and no host responds; resume with --out {name} --resume");
@@ -303,11 +324,15 @@ impl Job {
         let workers = plural(members.len(), "worker");
         log_line(&format!("dunlin: rank 0 at {login} failed; resuming from {checkpoint} with {workers}"));
         if !survivors.contains(login) {
-            log_line(&format!("dunlin: warning: delete {login}:{work_dir} when that host is back"));
+            warn_about_remaining_files(&self.hosts[0]);
         }
         if !std::mem::replace(&mut job.resume, true) {
             job.arguments.push("--resume".into());
         }
         RemoteCluster { members, options }.start(job, resolve)
     }
+}
+
+fn warn_about_remaining_files(RemoteHost { login, work_dir, .. }: &RemoteHost) {
+    log_line(&format!("dunlin: warning: delete {login}:{work_dir} when that host is back"));
 }

@@ -6,6 +6,7 @@
 use super::RemoteJob;
 use super::agent::AgentConfig;
 use super::host::Deployment;
+use crate::run_dir::RECORD_DIR;
 use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use dunlin_os::fs::{lock, write_atomically};
@@ -14,8 +15,6 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// The directory of the record inside a local run directory.
-pub(super) const RECORD_DIR: &str = ".dunlin-job";
 /// The current format version.
 pub(super) const FORMAT: u32 = 1;
 
@@ -23,8 +22,11 @@ pub(super) const FORMAT: u32 = 1;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct JobRecord {
     pub(super) format: u32,
-    /// The launcher's working directory, to which the paths in `job` and `deployment` are relative.
+    /// The launcher's working directory, to which the paths in `job` are relative.
     pub(super) directory: PathBuf,
+    /// See [`RemoteJob::input_version`].
+    #[serde(default)]
+    pub(super) input_version: String,
     pub(super) job: RemoteJob,
     pub(super) deployment: Deployment,
     pub(super) agent: AgentConfig,

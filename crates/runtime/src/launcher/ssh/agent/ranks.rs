@@ -4,6 +4,7 @@ use super::AgentConfig;
 use super::state::{self, Entry};
 use crate::control::SUPERVISED_VARIABLE;
 use crate::launcher::process::{STABLE_PERIOD, child_command};
+use crate::run_dir::LAUNCHER_DIRECTORY_VARIABLE;
 use crate::timeouts::Timeouts;
 use dunlin::comm::RankFailure;
 use dunlin::comm::supervisor::{Driver, Exit, Process, RestartPolicy, is_replaceable};
@@ -13,7 +14,7 @@ use dunlin_os::sync::lock;
 use rustix::process::Signal;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -172,14 +173,14 @@ impl RankProcess {
                     .args(config.arguments.iter().all(|other| name(other) != name(option)).then_some(option));
             }
         }
-        command.args([
-            "--cluster",
-            "hosts:hosts.txt",
-            "--rank",
-            &rank.to_string(),
-            "--token-file",
-            "token.txt",
-        ]);
+        let job_dir: PathBuf = config.working_directory.components().map(|_| "..").collect();
+        command.arg(format!("--cluster=hosts:{}", job_dir.join("hosts.txt").display()));
+        command.args(["--rank", &rank.to_string(), "--token-file"]).arg(job_dir.join("token.txt"));
+        std::fs::create_dir_all(&config.working_directory)
+            .map_err(Error::io("cannot create the working directory"))?;
+        command
+            .current_dir(&config.working_directory)
+            .env(LAUNCHER_DIRECTORY_VARIABLE, &config.launcher_directory);
         command.env(SUPERVISED_VARIABLE, "1");
         // The rank inherits the lock, so the job counts as running until it exits, even if the agent is killed.
         command.stdin(Stdio::inherit()).stdout(Stdio::piped()).stderr(Stdio::piped());
