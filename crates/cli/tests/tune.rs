@@ -91,9 +91,25 @@ fn a_running_search_locks_its_log_and_can_be_interrupted() {
     let mut running = dir.start_line(search);
     running.wait_for_stderr("round 1");
     dir.run_line(&format!("{search} --resume")).assert_exit(2).assert_error(&["another search"]);
+    dir.run_line("train mf --train sample:ratings --out run")
+        .assert_exit(2)
+        .assert_error(&["holds a search"]);
     running.signal(Signal::TERM);
     running.wait().assert_exit(3).assert_error(&["--resume"]);
     assert_eq!(dir.text("run/trials.jsonl").lines().count(), 1, "an interrupted trial has no score");
+}
+
+#[test]
+fn a_wider_search_does_not_resume_the_run_of_another_winner() {
+    let (dir, search) = (TestDir::new(), "tune mf --train sample:ratings --epochs 3 --resume");
+    dir.run_line(&format!("{search} --search regularisation=5,10 --out narrow")).assert_exit(0);
+    // This is the state after an interruption of the final training.
+    std::fs::remove_file(dir.path("narrow/model.json")).unwrap();
+    let wider = format!("{search} --search regularisation=0.05,5,10");
+    dir.run_line(&format!("{wider} --out narrow")).assert_exit(2).assert_error(&["now selects", "0.05"]);
+    std::fs::create_dir(dir.path("wide")).unwrap();
+    dir.write("wide/trials.jsonl", dir.text("narrow/trials.jsonl"));
+    dir.run_line(&format!("{wider} --out wide")).assert_exit(0);
 }
 
 #[test]

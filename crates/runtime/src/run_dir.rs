@@ -22,6 +22,8 @@ use dunlin_report::format::{file_list, plural};
 use dunlin_store::{EventFile, RunWriter, Staged, Store};
 use std::path::{Path, PathBuf};
 
+/// The log of a search, which will train its best candidate in the directory.
+pub(crate) const TRIALS: &str = "trials.jsonl";
 /// The directory with the record of a job on remote hosts, whose download will replace the run.
 pub(crate) const RECORD_DIR: &str = ".dunlin-job";
 /// The variable with the directory on the launcher's machine that the working directory of a remote rank mirrors.

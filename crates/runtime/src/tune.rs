@@ -22,8 +22,10 @@ use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::output_paths::check_directory;
+use crate::run_dir::TRIALS;
 use crate::train::{self, Completion, InMemory, Output};
 use crate::{run_dir, signals};
+use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Data, DetectedFormat, Schema};
 use dunlin::run::event::Outcome;
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
@@ -131,6 +133,7 @@ impl Tuned {
     pub fn train(self) -> Result<Outcome> {
         let (options, output) = (ClusterOptions::default(), Output::new(true, false));
         let control = RunControl::start()?;
+        self.run.out.iter().for_each(|out| control.claim_directory(out));
         match train::run(&self.run, &ClusterSpec::Threads, &options, Some(self.source), output, &control)? {
             Completion::Leader(outcome) if outcome.reason != "interrupted" => Ok(*outcome),
             _ => Err(interrupted(&self.run)),
@@ -212,8 +215,22 @@ impl Search {
         let mut run = Run { settings: candidates[best].settings.clone(), ..run.clone() };
         run.read = model.reading(&run.settings, run.read)?;
         run.resume = run.out.as_deref().is_some_and(run_dir::contains_run);
+        check_same_winner(&run)?;
         run.checkpoint.seconds = run.out.as_ref().map(|_| CHECKPOINT_SECONDS);
         Ok(Tuned { results, run, source, _log: log })
+    }
+}
+
+/// Fails if the directory of `run` holds the training of another winner, as it may if a resumed search is wider.
+fn check_same_winner(run: &Run) -> Result<()> {
+    let Some(out) = run.out.as_deref().filter(|_| run.resume) else { return Ok(()) };
+    match previous_run(out, dunlin_models::MODELS)?.and_then(|previous| run.first_difference(&previous)) {
+        Some((option, current, earlier)) => Err(Error::Usage(format!(
+            "{}: the search now selects {current} for {option}, but this directory holds a run with {earlier}; copy \
+             {TRIALS} to a new directory, and resume the search there",
+            out.display()
+        ))),
+        None => Ok(()),
     }
 }
 

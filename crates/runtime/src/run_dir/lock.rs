@@ -1,6 +1,6 @@
 //! The single writer of a run directory, and the checks that keep a run from overwriting other files.
 
-use super::{CARD, EVENTS, METADATA, RECORD_DIR};
+use super::{CARD, EVENTS, METADATA, RECORD_DIR, TRIALS};
 use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
@@ -53,6 +53,11 @@ pub(super) fn acquire(
         (true, false) => true, // The first events may not have been uploaded yet.
     };
     match (is_used, run.resume) {
+        (false, _) if !control.has_claimed(path) && EventFile::exists(store, TRIALS)? => {
+            return Err(Error::Usage(format!(
+                "{store}: this directory holds a search of `dunlin tune`; choose another directory with --out"
+            )));
+        }
         (false, _) => check_no_foreign_files(path, run)?,
         (true, true) if has_checkpoint && locked.is_some() => {} // the checkpoint is validated when it is loaded
         (true, true) => {

@@ -1,7 +1,7 @@
 //! The log of a search, from which it is resumed. The first line describes the search, and each further line is a trial.
 
 use super::Trial;
-use crate::run_dir::{check_no_foreign_files, contains_run};
+use crate::run_dir::{TRIALS, check_no_foreign_files, contains_run};
 use dunlin::checkpoint::try_last;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::path::Path;
 
-const FILE: &str = "trials.jsonl";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -30,7 +29,7 @@ pub(super) struct TrialLog {
 impl TrialLog {
     /// Checks that `run` may start or resume a search in `out`.
     pub(super) fn check(out: &Path, run: &Run) -> Result<()> {
-        let has_search = EventFile::exists(&Store::open(out)?, FILE)?;
+        let has_search = EventFile::exists(&Store::open(out)?, TRIALS)?;
         let is_finished = RunReader::open(out)?.contains("model.json")? && try_last(out)?.is_none();
         let problem = match (has_search, contains_run(out)) {
             (true, _) if is_finished => "a finished search and its model;",
@@ -49,13 +48,13 @@ impl TrialLog {
     pub(super) fn open(run: &Run, search: Value) -> Result<TrialLog> {
         let Some(out) = &run.out else { return Ok(TrialLog::default()) };
         let store = Store::open(out)?;
-        let path = store.locate(FILE).display().to_string();
-        let file = EventFile::open(&store, FILE)?.ok_or_else(|| {
+        let path = store.locate(TRIALS).display().to_string();
+        let file = EventFile::open(&store, TRIALS)?.ok_or_else(|| {
             Error::Usage(format!(
                 "{path}: another search is writing here; wait for it, or choose another --out"
             ))
         })?;
-        let text = EventFile::read(&store, FILE)?.unwrap_or_default();
+        let text = EventFile::read(&store, TRIALS)?.unwrap_or_default();
         let mut lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let Some(header) = lines.next() else {
             file.append(&serde_json::json!(Header { format: FORMAT, search }).to_string())?;
