@@ -10,6 +10,7 @@ use crate::decode_errors::add_location;
 use crate::input::Input;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
+use crate::splits::{FileSet, Manifest};
 use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage, timestamp};
 use arrow_array::Array;
 use arrow_schema::DataType;
@@ -19,7 +20,7 @@ use dunlin_text::{Dialect, FieldSplitter, Separator};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Read;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -34,6 +35,8 @@ pub struct IdColumns {
     /// The values of each split of a text table, and whether it is the last one. Further splits may remain from an
     /// earlier attempt to parse the table.
     splits: Mutex<BTreeMap<usize, (Spool, bool)>>,
+    /// The versions of the Parquet or Arrow files from which the rows were read.
+    pub(crate) manifest: OnceLock<Manifest>,
     file: Option<Arc<ScratchFile>>,
 }
 
@@ -104,7 +107,7 @@ impl IdColumns {
             )));
         }
         let file = scratch.map(|scratch| scratch.file("ids")).transpose()?;
-        Ok(IdColumns { names: names.to_vec(), splits: Mutex::default(), file })
+        Ok(IdColumns { names: names.to_vec(), splits: Mutex::default(), manifest: OnceLock::new(), file })
     }
 
     /// Returns the output names of the columns at `positions`. A column that was selected by position gets its name in
@@ -135,7 +138,7 @@ impl IdColumns {
     /// Returns the IDs of the `rows` rows that were read from `source`. `dropped` is [`Notes::left_out`](crate::Notes::left_out).
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `source` is not a table or lacks a column.
+    /// Returns [`Error::Usage`] if `source` is not a table or lacks a column, and [`Error::Data`] if it has changed.
     pub fn finish(self, source: &str, rows: usize, dropped: &[u64]) -> Result<IdRows> {
         let splits = std::mem::take(&mut *lock(&self.splits));
         let count = splits.values().position(|(_, is_last)| *is_last).map_or(0, |last| last + 1);
@@ -144,6 +147,12 @@ impl IdColumns {
             Some(spool) => (spool, vec![IdType::Text; self.names.len()]),
             None => self.read_columnar(source)?,
         };
+        let current = || FileSet::list_on_this_host(source).map(|files| files.manifest());
+        if self.manifest.get().is_some_and(|manifest| current().as_ref() != Some(manifest)) {
+            return Err(Error::Data(format!(
+                "{source}: the files changed while they were read; run the command again"
+            )));
+        }
         if spool.rows != rows + dropped.len() {
             let (ids, rows) = (spool.rows, rows + dropped.len());
             return Err(Error::Data(format!("{source}: --id-columns found {ids} IDs for {rows} rows")));

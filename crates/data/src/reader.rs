@@ -259,6 +259,9 @@ impl<'a> Reader<'a> {
 
     fn read_columnar(self, files: &FileSet, group: Group) -> Result<LoadedData> {
         let obsolete_rows = files.check_tables(group)?;
+        if let Some(id_columns) = self.id_columns {
+            id_columns.manifest.get_or_init(|| files.manifest());
+        }
         let splits = &mut Splits::open_columnar(files, group)?;
         splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
         let mut loaded = read_table(splits, self)?;

@@ -402,6 +402,19 @@ fn id_columns_follow_their_names_and_may_have_any_scalar_type() {
 }
 
 #[test]
+fn ids_are_not_taken_from_a_file_that_replaced_the_rows() {
+    let (directory, options) = (TestDir::new(), ReadOptions::default());
+    let write =
+        |ids: &[&str]| write_part(&directory, "a", vec![("id", texts(ids)), ("label", texts(&["x", "y"]))]);
+    write(&["1", "2"]);
+    let columns = crate::IdColumns::new(&["id".into()], None).unwrap();
+    Reader::new(&options).with_id_columns(Some(&columns)).read(&directory.path("")).unwrap();
+    write(&["20", "10"]);
+    let error = columns.finish(&directory.path(""), 2, &[]).unwrap_err();
+    assert!(error.to_string().contains("changed while they were read"), "{error}");
+}
+
+#[test]
 fn column_without_values_takes_its_type_from_other_parts() {
     let guesses: [ArrayRef; 2] = [Arc::new(NullArray::new(1)), Arc::new(Float64Array::from(vec![None]))];
     for nulls in guesses {
