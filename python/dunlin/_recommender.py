@@ -210,7 +210,8 @@ class Recommender:
         training are ignored.
         """
         _, item_ids = self._ids()
-        if ratings is None and not self.implicit:
+        is_implicit = self._model.name == "implicit"
+        if ratings is None and not is_implicit:
             raise ValueError("ratings are required; pass one for each item")
         indices = item_ids.indices_or_warn(items, "item")
         values = np.ones(len(indices)) if ratings is None else np.ravel(ratings)
@@ -222,7 +223,7 @@ class Recommender:
         pairs = list(zip(indices[is_known].tolist(), values[is_known].astype(np.float32).tolist(), strict=True))
         # As in `dunlin recommend --new`, repeated counts are summed, and a repeated rating replaces the earlier one.
         best, scores = self._model._core.recommend_for(
-            pairs if self.implicit else list(dict(pairs).items()), _check_count(n)
+            pairs if is_implicit else list(dict(pairs).items()), _check_count(n)
         )
         return item_ids.known[best], scores
 
@@ -237,6 +238,8 @@ class Recommender:
         user_ids, item_ids = self._ids()
         item_count = len(item_ids.known)
         rows, columns = user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item")
+        if len(rows) != len(columns):
+            raise ValueError(f"got {len(rows)} users but {len(columns)} items; pass one user for each item")
         is_known = (rows != UNKNOWN) & (columns != UNKNOWN)
         pairs = np.unique(rows[is_known].astype(np.int64) * item_count + columns[is_known])
         starts, seen = self._seen_items()
@@ -260,7 +263,9 @@ class Recommender:
     def similar(self, item: Any, n: int = 10) -> tuple[NDArray[Any], NDArray[np.float32]]:
         """Returns the `n` items most similar to `item` and their similarities, which are at most 1."""
         _, items = self._ids()
-        index = int(items.indices(item)[0])
+        if len(indices := items.indices(item)) != 1:
+            raise ValueError(f"got {len(indices)} items; call similar once for each")
+        index = int(indices[0])
         if index == UNKNOWN:
             raise KeyError(f"item {item!r} was not seen in training")
         best, scores = self._model._core.similar(index, _check_count(n))

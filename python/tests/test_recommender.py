@@ -124,6 +124,20 @@ def test_saving_another_model_removes_the_files_of_a_recommender(recommender, re
     assert not list(tmp_path.glob("recommender.*"))
 
 
+def test_saving_another_model_removes_the_earlier_exports(recommender, tmp_path):
+    recommender.save(tmp_path)
+    (tmp_path / "notes.tsv").touch()
+    dunlin.train("kmeans", np.eye(4), set={"clusters": 2}).save(tmp_path)
+    assert sorted(path.name for path in tmp_path.glob("*.tsv")) == ["centres.tsv", "notes.tsv"]
+
+
+def test_lists_of_the_wrong_length_are_rejected(recommender):
+    with pytest.raises(ValueError, match="once for each"):
+        recommender.similar(["film 0", "film 1"])
+    with pytest.raises(ValueError, match="1 users but 2 items"):
+        recommender.evaluate([0], ["film 0", "film 1"])
+
+
 def test_models_that_differ_only_in_their_ids_are_told_apart(recommender, ratings, tmp_path):
     shifted = dunlin.Recommender(factors=8).fit(ratings[0] + 1000, *ratings[1:])
     for name in ("a", "b"):

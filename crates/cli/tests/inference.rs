@@ -67,6 +67,39 @@ fn recommend_streams_items_that_exceed_the_budget() {
 }
 
 #[test]
+fn a_model_that_is_replaced_during_an_evaluation_is_not_mixed_with_the_new_one() {
+    let dir = TestDir::new();
+    let ratings: String =
+        (0..20_000).map(|item| format!("u{}\ti{item}\t{}\n", item % 50, 1 + item % 5)).collect();
+    dir.write("ratings.tsv", ratings);
+    assert!(std::process::Command::new("mkfifo").arg(dir.path("pipe")).status().unwrap().success());
+    for (model, flags, message) in
+        [("mf", "--memory 4MB", "was overwritten"), ("implicit", "", "has replaced")]
+    {
+        for seed in [1, 2] {
+            stdout(
+                &dir,
+                &format!(
+                    "train {model} --train ratings.tsv --epochs 1 --set rank=64 --seed {seed} --out {model}{seed}"
+                ),
+            );
+        }
+        let running = dir.start_line(&format!("eval {model}1 pipe {flags}"));
+        // The command opens its input after the model.
+        let mut pipe = std::fs::File::create(dir.path("pipe")).unwrap();
+        for name in ["model.safetensors", "model.json", "run.json"] {
+            dir.write(
+                &format!("{model}1/{name}"),
+                std::fs::read(dir.path(&format!("{model}2/{name}"))).unwrap(),
+            );
+        }
+        std::io::Write::write_all(&mut pipe, b"u1\ti2\t3\nu2\ti3\t4\n").unwrap();
+        drop(pipe);
+        running.wait().assert_error(&[message]);
+    }
+}
+
+#[test]
 fn id_columns_stay_aligned_when_rows_are_dropped() {
     let dir = TestDir::new();
     dir.write("train.csv", "x,kind\n1,low\n2,low\n3,low\n7,high\n8,high\n9,high\n");

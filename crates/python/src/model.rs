@@ -128,7 +128,7 @@ impl TrainedModel {
 
     /// Writes the model, and returns the checksums in its `model.json`.
     fn save(&self, py: Python, path: PathBuf) -> PyResult<HashMap<&'static str, String>> {
-        py.detach(|| self.saved_model.save_with_checksums(&path)).map(by_key).map_err(to_py_err)
+        py.detach(|| self.saved_model.replace(&path, MODELS)).map(by_key).map_err(to_py_err)
     }
 
     /// Returns the checksums in the `model.json` from which the model was loaded.

@@ -115,6 +115,9 @@ impl Eval {
         let saved_model = predictor.model();
         let (options, model) =
             (self.read_args.apply_to(saved_model.evaluation_options())?, saved_model.card.model.clone());
+        let summary = (self.report || !self.json)
+            .then(|| saved_model.read_beside(&self.run, ModelSummary::read))
+            .transpose()?;
         let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
         let (data, notes) = {
             let metadata = if ranks_items {
@@ -139,27 +142,23 @@ impl Eval {
                 self.file
             ));
         }
-        let report = || {
-            Result::Ok((
-                predictor.evaluation(&data, seen_items.as_ref(), &metrics)?,
-                ModelSummary::read(&self.run)?,
-            ))
-        };
+        let evaluation = || predictor.evaluation(&data, seen_items.as_ref(), &metrics);
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.iter().copied().collect();
             let mut object = serde_json::json!({"model": model, "metrics": metrics});
-            if self.report {
-                let (evaluation, summary) = report()?;
+            if let Some(summary) = summary {
                 (object["evaluation"], object["summary"]) =
-                    (serde_json::json!(evaluation), summary.to_json());
+                    (serde_json::json!(evaluation()?), summary.to_json());
             }
             return print_line(&object);
         }
-        let (evaluation, summary) = report()?;
+        let evaluation = evaluation()?;
         metrics
             .iter()
             .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))?;
         let tables = evaluation.iter().flat_map(|evaluation| evaluation_tables(evaluation, "test"));
-        tables.chain(summary.table()).try_for_each(|table| print_line(&format!("\n{table}")))
+        tables
+            .chain(summary.and_then(|summary| summary.table()))
+            .try_for_each(|table| print_line(&format!("\n{table}")))
     }
 }

@@ -204,15 +204,25 @@ impl SavedModel {
         Ok((SavedModel { origin: Some((location.into(), out.into())), ..saved }, file))
     }
 
-    /// Works like [`registry::resolve`]. If this model was loaded from `location`, the result is its own directory, even
-    /// if another version has been promoted or a symbolic link has been changed since.
+    /// Calls `read` with the run directory that `location` refers to. If this model was loaded from `location`, that is its
+    /// own directory, even if another version has been promoted or a symbolic link has been changed since.
     ///
     /// # Errors
-    /// Returns the errors of [`registry::resolve`].
-    pub fn resolve(&self, location: &Path) -> Result<PathBuf> {
-        match &self.origin {
-            Some((origin, directory)) if origin == location => Ok(directory.clone()),
-            _ => registry::resolve(location),
+    /// Returns the errors of `read` and [`registry::resolve`], or [`Error::Usage`] if another model has replaced this one.
+    pub fn read_beside<T>(&self, location: &Path, read: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        let Some((_, directory)) = self.origin.as_ref().filter(|(origin, _)| origin == location) else {
+            return read(&registry::resolve(location)?);
+        };
+        let result = read(directory)?;
+        let card = RunReader::open(directory)?
+            .get(CARD)?
+            .and_then(|json| serde_json::from_slice::<Card>(&json).ok());
+        match card.and_then(|card| card.xxh3).zip(self.card.xxh3.as_ref()) {
+            Some((stored, own)) if stored != *own => Err(Error::Usage(format!(
+                "{}: another model has replaced the one that was loaded; load it again",
+                directory.display()
+            ))),
+            _ => Ok(result),
         }
     }
 
@@ -238,14 +248,15 @@ impl SavedModel {
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Usage`] if `out` is a registry or the run directory of another model.
     pub fn save(&self, out: &Path) -> Result<()> {
-        self.save_with_checksums(out).map(drop)
+        self.replace(out, &[self.algorithm.model()]).map(drop)
     }
 
-    /// Works like [`SavedModel::save`], and returns the checksums of the files that it has written.
+    /// Works like [`SavedModel::save`], and returns the checksums of the files that it has written. If the earlier model
+    /// is one of `models`, its other exports are removed.
     ///
     /// # Errors
     /// Returns the errors of [`SavedModel::save`].
-    pub fn save_with_checksums(&self, out: &Path) -> Result<Checksums> {
+    pub fn replace(&self, out: &Path, models: &[Model]) -> Result<Checksums> {
         crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
         registry::check_not_registry(out)?;
@@ -267,6 +278,12 @@ impl SavedModel {
             Some(&*self.algorithm),
         )?;
         let _lock = lock_directory(out).map_err(io::cannot_write(out))?;
+        let earlier = Card::read(out, models).ok();
+        let earlier =
+            models.iter().filter(|model| earlier.as_ref().is_some_and(|card| card.model == model.name));
+        for name in earlier.flat_map(|model| model.exports).filter(|name| !draft.path().join(name).exists()) {
+            let _ = std::fs::remove_file(out.join(name)); // Exports are optional, so it may not exist.
+        }
         move_files(draft.path(), out, CARD).map(|()| checksums)
     }
 

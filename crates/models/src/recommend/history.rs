@@ -300,7 +300,7 @@ pub fn ratings_by_user(
 
 /// Returns the metadata of a run that was trained from files. Its model settings are not migrated.
 fn stored_run(directory: &Path, saved: &SavedModel) -> Result<RunMetadata> {
-    let metadata = RunMetadata::read(&saved.resolve(directory)?, &[])?;
+    let metadata = saved.read_beside(directory, |directory| RunMetadata::read(directory, &[]))?;
     metadata.filter(|metadata| is_from_files(&metadata.run.train)).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })

@@ -7,6 +7,7 @@ use safetensors::tensor::Metadata;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// The maximum size of a header, which is also the limit of the safetensors library.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
@@ -22,6 +23,8 @@ pub struct TablesReader {
     metadata: Metadata,
     /// The offset of the first tensor.
     data_offset: u64,
+    /// The modification time before the file was verified.
+    verified_time: Option<SystemTime>,
 }
 
 impl TablesReader {
@@ -31,8 +34,9 @@ impl TablesReader {
     /// Returns the error of `verify`, or [`Error::Io`] or [`Error::Damaged`] naming the path.
     pub fn open(path: &Path, verify: &dyn Fn(&str) -> Result<()>) -> Result<TablesReader> {
         let file = File::open(path).map_err(cannot_read(path))?;
+        let verified_time = modification_time(&file);
         verify(&checksum_of_open_file(&file, path)?)?;
-        TablesReader::read_header(file, path)
+        Ok(TablesReader { verified_time, ..TablesReader::read_header(file, path)? })
     }
 
     /// Opens a file that has just been written or verified.
@@ -59,7 +63,18 @@ impl TablesReader {
         if length - data_offset != metadata.data_len() as u64 {
             return Err(damaged("the file is incomplete: its length does not match its header"));
         }
-        Ok(TablesReader { file, path: path.into(), metadata, data_offset })
+        Ok(TablesReader { file, path: path.into(), metadata, data_offset, verified_time: None })
+    }
+
+    /// Returns the `result` of a read, unless the file has been overwritten in place, as by `cp`.
+    fn unless_overwritten(&self, result: std::io::Result<()>) -> Result<()> {
+        if self.verified_time.is_some_and(|time| modification_time(&self.file) != Some(time)) {
+            let path = self.path.display();
+            return Err(Error::Damaged(format!(
+                "{path}: it was overwritten while it was read; run the command again"
+            )));
+        }
+        result.map_err(cannot_read(&self.path))
     }
 
     /// Returns the file offset of a tensor of the table `spec`.
@@ -101,9 +116,7 @@ impl TablesReader {
         for (name, shape, first) in tensors_of(spec) {
             let bytes = spec.element.bytes();
             let part = &mut values.bytes_mut()[first * bytes..][..shape.iter().product::<usize>() * bytes];
-            self.file
-                .read_exact_at(part, self.offset(spec, name, &shape)?)
-                .map_err(cannot_read(&self.path))?;
+            self.unless_overwritten(self.file.read_exact_at(part, self.offset(spec, name, &shape)?))?;
         }
         Ok(())
     }
@@ -150,11 +163,15 @@ impl TablesReader {
             let length = (last + 1 - first) * row_bytes;
             buffer.resize(buffer.len().max(length), 0);
             let read = self.file.read_exact_at(&mut buffer[..length], offset + (first * row_bytes) as u64);
-            read.map_err(cannot_read(&self.path))?;
+            read.or_else(|error| self.unless_overwritten(Err(error)))?;
             for (row, target) in batch.iter().zip(&mut targets) {
                 target[..row_bytes].copy_from_slice(&buffer[(row - first) * row_bytes..][..row_bytes]);
             }
         }
-        Ok(())
+        self.unless_overwritten(Ok(()))
     }
+}
+
+fn modification_time(file: &File) -> Option<SystemTime> {
+    file.metadata().ok()?.modified().ok()
 }
