@@ -178,8 +178,18 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
         node: &str,
         mut payload: impl FnMut(Option<Record<T>>) -> T,
     ) -> Result<Record<T>> {
+        self.try_take_over_with(node, |tail| Ok(payload(tail)))
+    }
+
+    /// Works like [`CommitLog::take_over_with`], but gives up if `payload` fails. The takeover then deposes only a leader
+    /// that had taken over before the last call of `payload`.
+    pub(crate) fn try_take_over_with(
+        &mut self,
+        node: &str,
+        mut payload: impl FnMut(Option<Record<T>>) -> Result<T>,
+    ) -> Result<Record<T>> {
         for _ in 0..MAX_TAKEOVER_ATTEMPTS {
-            let (payload, position) = (payload(self.tail()?), self.next_position());
+            let (payload, position) = (payload(self.tail()?)?, self.next_position());
             if self.take_over_at(position, node, &payload)? {
                 return Ok(Record { format: FORMAT, position, term: position, node: node.into(), payload });
             }

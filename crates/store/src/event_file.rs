@@ -3,6 +3,7 @@
 mod local;
 mod segments;
 
+use crate::RunWriter;
 use crate::store::{Storage, Store};
 use dunlin_error::Result;
 use dunlin_os::sync::lock;
@@ -10,7 +11,7 @@ use local::LockedFile;
 use segments::Uploader;
 use std::sync::Mutex;
 
-/// An open event file. It fences its previous writer by itself, so it needs no [`RunWriter`](crate::RunWriter).
+/// An open event file. It fences its previous writer by itself, so it needs no [`RunWriter`].
 ///
 /// In a local directory, it is an ordinary file that is locked while it is open. In a bucket, new lines are uploaded
 /// about once a second in the background, and when the file is dropped. A process that is killed loses the lines since
@@ -41,9 +42,21 @@ impl EventFile {
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub fn take_over(store: &Store, name: &str) -> Result<EventFile> {
+        EventFile::take_over_unless(store, name, &|| Ok(()))
+    }
+
+    /// Works like [`EventFile::take_over`] for the `leader` of a run. In a bucket, it never takes the file from a successor.
+    ///
+    /// # Errors
+    /// Returns the errors of [`EventFile::take_over`] and [`RunWriter::check`].
+    pub fn take_over_as(leader: &RunWriter, name: &str) -> Result<EventFile> {
+        EventFile::take_over_unless(leader.store(), name, &|| leader.check())
+    }
+
+    fn take_over_unless(store: &Store, name: &str, check: &dyn Fn() -> Result<()>) -> Result<EventFile> {
         Ok(EventFile(match store.local_dir() {
             Some(dir) => Backend::Local(Mutex::new(LockedFile::take_over(&dir.join(name))?)),
-            None => Backend::Remote(Uploader::start(store, name)?),
+            None => Backend::Remote(Uploader::start(store, name, check)?),
         }))
     }
 

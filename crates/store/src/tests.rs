@@ -222,6 +222,16 @@ fn an_outdated_view_cannot_take_over_but_still_finds_replaced_files() {
 }
 
 #[test]
+fn a_deposed_leader_does_not_take_the_events_from_its_successor() {
+    let (_mock, store) = bucket("s3");
+    let [old, new] = [(); 2].map(|()| RunWriter::take_over(&store, SERIES).unwrap());
+    let file = EventFile::take_over_as(&new, "events").unwrap();
+    assert!(EventFile::take_over_as(&old, "events").unwrap_err().is_deposed());
+    file.append("new").and_then(|()| file.flush()).unwrap();
+    assert_eq!(events(&store), "new\n");
+}
+
+#[test]
 fn a_superseded_writer_cannot_add_events() {
     on_every_backend(|store| {
         assert_eq!(EventFile::read(store, "events").unwrap(), None);

@@ -92,7 +92,10 @@ pub(super) fn acquire(
     let file = match locked {
         Some(file) => file,
         None => {
-            let file = EventFile::take_over(store, EVENTS)?;
+            let file = match &writer {
+                Some(writer) => EventFile::take_over_as(writer, EVENTS)?,
+                None => EventFile::take_over(store, EVENTS)?,
+            };
             if is_discarded {
                 file.clear()?;
             }

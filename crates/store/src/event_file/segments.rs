@@ -99,9 +99,9 @@ struct Shared {
 }
 
 impl Uploader {
-    pub(super) fn start(store: &Store, name: &str) -> Result<Uploader> {
+    pub(super) fn start(store: &Store, name: &str, check: &dyn Fn() -> Result<()>) -> Result<Uploader> {
         let mut segments = Segments::new(store, name);
-        let term = segments.log.take_over(&unique_node())?;
+        let term = segments.log.try_take_over_with(&unique_node(), |_| check().map(|()| String::new()))?.term;
         let _ = segments.merge(term); // Readers fall back to the segments.
         let upload = Mutex::new((segments, String::new()));
         let shared = Arc::new(Shared { pending: Mutex::default(), upload, deposed: OnceLock::new() });
