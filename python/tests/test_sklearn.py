@@ -227,3 +227,15 @@ def test_lasso_learns_targets_that_are_far_from_zero() -> None:
     model = Lasso(1e-4).fit(X, X @ [1, 2, 0, -3] + 1.7e9)
     assert model.coef_ == pytest.approx([1, 2, 0, -3], abs=1e-3)
     assert model.intercept_ == pytest.approx(1.7e9, abs=1e-3)
+
+
+def test_edited_centers_and_components_are_not_ignored() -> None:
+    X = datasets.load_iris().data
+    ours, theirs = KMeans(3, random_state=0).fit(X), sklearn.cluster.KMeans(3, random_state=0).fit(X)
+    ours.cluster_centers_[:] = theirs.cluster_centers_[:] = X[[100, 0, 50]] + 0.013
+    np.testing.assert_array_equal(ours.predict(X), theirs.predict(X))
+    assert ours.score(X) == pytest.approx(theirs.score(X))
+    nmf = NMF(2, tol=0.01, random_state=0).fit(X)
+    nmf.components_ /= nmf.components_.sum(axis=1, keepdims=True)
+    with pytest.raises(ValueError, match="components_ has changed"):
+        nmf.transform(X)

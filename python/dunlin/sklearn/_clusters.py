@@ -11,7 +11,7 @@ import sklearn.cluster
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, ClusterMixin, TransformerMixin
 from sklearn.exceptions import ConvergenceWarning
-from sklearn.metrics.pairwise import euclidean_distances
+from sklearn.metrics.pairwise import euclidean_distances, pairwise_distances_argmin_min
 from sklearn.utils import check_array, check_random_state
 from sklearn.utils.sparsefuncs import mean_variance_axis
 from sklearn.utils.validation import check_is_fitted
@@ -96,11 +96,20 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         self.n_iter_ = max(1, self._model.epochs)
         self.labels_ = predictions[best][:, 0].astype(np.int32)
         self.inertia_ = inertias[best]
-        centers = self._model.table("centres").T.astype(np.float64)
-        self.cluster_centers_ = centers + np.array(self._model._core.origins() or 0.0)
-        if self._offset is not None:
-            self.cluster_centers_ += self._offset
+        self.cluster_centers_ = self._trained_centers()
         return self
+
+    def _trained_centers(self) -> NDArray[np.float64]:
+        centers = self._model.table("centres").T.astype(np.float64) + np.array(self._model._core.origins() or 0.0)
+        return centers if self._offset is None else centers + self._offset
+
+    def _nearest_centers(self, X: Any) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Returns the index of each row's nearest center in `cluster_centers_`, and its squared distance."""
+        if np.array_equal(self.cluster_centers_, self._trained_centers()):
+            predictions = self._model.predict(self._shifted(X))
+            return predictions[:, 0], predictions[:, 1]
+        indices, distances = pairwise_distances_argmin_min(X, self.cluster_centers_)
+        return indices, distances**2
 
     def _restarts(self) -> int:
         """Resolve `n_init` as scikit-learn does."""
@@ -130,7 +139,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
     def predict(self, X: Any) -> NDArray[np.int32]:
         """Returns the index of the nearest cluster center for each row."""
         check_is_fitted(self)
-        return self._model.predict(self._shifted(self._validate_input(X, reset=False)))[:, 0].astype(np.int32)
+        return self._nearest_centers(self._validate_input(X, reset=False))[0].astype(np.int32)
 
     def transform(self, X: Any) -> NDArray[np.float64]:
         """Returns the distance from each row to each cluster center."""
@@ -141,7 +150,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         """Returns the negative sum of squared distances to the nearest cluster centers."""
         check_is_fitted(self)
         X = self._validate_input(X, reset=False)
-        return -_weighted_sum(self._model.predict(self._shifted(X))[:, 1], self._sample_weights(X, sample_weight))
+        return -_weighted_sum(self._nearest_centers(X)[1], self._sample_weights(X, sample_weight))
 
     @property
     def _n_features_out(self) -> int:

@@ -148,6 +148,11 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     def transform(self, X: Any) -> NDArray[np.float64]:
         """Returns the weight of each component in each row."""
         check_is_fitted(self)
+        if not np.array_equal(self.components_, self._model.table("components").T):
+            raise ValueError(
+                "components_ has changed since fit, but transform uses the trained components; edit a copy, or train "
+                "from the new ones with init='custom'"
+            )
         X = self._validate_input(X, reset=False, ensure_non_negative=True)
         return self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
 
