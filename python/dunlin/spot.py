@@ -366,9 +366,9 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
-        # The launcher sets this if an earlier leader was killed after training, which a callback may have ended.
-        finished_steps = env.get("DUNLIN_SPOT_FINISHED")
-        last_step = total if finished_steps is None else int(finished_steps)
+        hooks.call_id = f"{total} steps of {digest:x} into {run_directory}"
+        finished_steps = hooks.finished_steps()  # a callback may have ended training before `total`
+        last_step = total if finished_steps is None else finished_steps
         if finished_steps is not None and callbacks:
             warnings.warn(
                 "the script was restarted after training, so its callbacks have lost what they kept in variables, such "

@@ -61,6 +61,8 @@ class Constants:
         self._differing: set[str] = set()
         #: Whether one of them belongs to a run that started from a pretrained model with another source.
         self._has_other_source = False
+        #: The label of a parameter that shows the run to have started from another pretrained model.
+        self._other_base: str | None = None
         self._reported: set[str] = set()
 
     def origin(self, index: int) -> Origin:
@@ -75,6 +77,7 @@ class Constants:
     def compare_description(self, earlier: dict[str, Any]) -> None:
         """Warns about edits on a leader without a copy, which does not load the checkpoint before training."""
         if earlier and not self._has_copy:
+            self._compare_base_model(earlier["context"])
             for constant in self._all():
                 if constant.label in earlier["values"]:
                     self._compare(constant, earlier["values"][constant.label], earlier["context"])
@@ -84,6 +87,7 @@ class Constants:
         """Returns the `saved` tensors that must not be loaded, and the new origin. Warns after the last layer."""
         own = self.origin(index)
         origin = origin or {"context": self._context, "checksums": {}}
+        self._compare_base_model(origin["context"])
         kept = set()
         for name, constant in self._layers[index].items():
             if name not in origin["checksums"] or not _is_plain(saved[name]):
@@ -97,6 +101,12 @@ class Constants:
             self._report()
         checksums = own["checksums"] | {name: each for name, each in origin["checksums"].items() if name not in kept}
         return kept, origin | {"checksums": checksums}
+
+    def _compare_base_model(self, context: dict[str, Any]) -> None:
+        """Records an edit if the weights come from another pretrained model, not merely from another path."""
+        own, earlier = self._context.get("largest"), context.get("largest")
+        if own and earlier and own[1] != earlier[1] and context["pretrained"] != self._context["pretrained"]:
+            self._other_base = own[0]
 
     def _takes_effect(self, edited: _Constant) -> bool:
         return edited.is_class_weight and self._has_copy
@@ -144,6 +154,13 @@ class Constants:
                 "The checkpoint's frozen weights and buffers replace the script's. Unless these values are random, the "
                 "result belongs to the earlier model; resume with that model, or choose another `out`",
             )
+        elif self._other_base is not None and self._other_base not in self._reported:
+            _warn(
+                [self._other_base],
+                "The checkpoint's weights replace the script's, so the result belongs to the earlier pretrained model; "
+                "resume with that model, or choose another `out`",
+            )
+        self._reported.update(filter(None, [self._other_base]))
 
 
 def _warn(labels: list[str], consequence: str) -> None:
@@ -190,10 +207,19 @@ def _find_constants(model: Model) -> list[dict[str, _Constant]]:
 
 
 def _context(model: Model, generator: int) -> dict[str, Any]:
-    """Describes where the constants come from. A Transformers model records the source of its weights."""
+    """Describes where the constants come from. A Transformers model records the source of its weights.
+
+    The checksum of its largest parameter then tells a model that has moved from another one.
+    """
     configs = [vars(module).get("config") for root in model.roots for module in root.modules()]
     sources = {f"{it.name_or_path} {getattr(it, '_commit_hash', '')}" for it in configs if hasattr(it, "name_or_path")}
-    return {"platform": platform_of(model.device), "generator": generator, "pretrained": sorted(sources)}
+    context: dict[str, Any] = {"platform": platform_of(model.device), "generator": generator}
+    context["pretrained"] = sorted(sources)
+    weights = [(name, each) for root in model.roots for name, each in root.named_parameters() if _is_plain(each)]
+    if sources and weights:
+        name, largest = max(weights, key=lambda pair: pair[1].numel())
+        context["largest"] = [name, _checksum(_sample(largest, False))]
+    return context
 
 
 def _is_plain(tensor: Tensor) -> bool:

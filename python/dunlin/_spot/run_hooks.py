@@ -46,6 +46,8 @@ class RunHooks:
         #: The loss of each step that this process has committed, unless it was rolled back.
         self.losses: dict[int, float] = {}
         self.has_resigned = self.has_stopped_early = False
+        #: Identifies this call of `train` among those of the script, once the leader knows its dataset.
+        self.call_id = ""
         self._has_started = False
         self._is_leader_elected = "DUNLIN_SPOT_ELECTED" in os.environ
         self._requests: list[tuple[str, float | None]] = []
@@ -80,6 +82,11 @@ class RunHooks:
             print_message(f"stopping, because {reason}")
         self.has_stopped_early = True
         self._requests.append(("stop", None))
+
+    def finished_steps(self) -> int | None:
+        """Returns the steps with which an earlier leader finished this call, if it was then killed and restarted."""
+        event = json.loads(os.environ.get("DUNLIN_SPOT_FINISHED", "{}"))
+        return int(event["step"]) if event.get("call_id") == self.call_id else None
 
     def next_request(self) -> tuple[str, float | None] | None:
         """Returns the oldest pending control request, if any."""
@@ -116,6 +123,8 @@ class RunHooks:
             self._layout = f" · {event['pipelines']}x{event['stages']}" if event["workers"] else ""
         if event["event"] == "ended" and event["reason"] == "interrupted" and self.has_stopped_early:
             event["has_stopped_early"] = True
+        if event["event"] == "ended":
+            event["call_id"] = self.call_id
         if not self._is_worker:
             self._launcher.send({**event, "text": text})
         if text.startswith(_WARNING_PREFIXES) and not self._verbose:

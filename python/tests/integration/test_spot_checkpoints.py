@@ -215,6 +215,20 @@ def test_another_base_model_is_reported_whenever_the_run_resumes(size, has_sourc
 
 
 @pytest.mark.filterwarnings("error", "ignore:resuming a checkpoint of a different script")
+def test_another_base_model_is_reported_if_all_weights_are_trained(tmp_path):
+    def make(source, scale):
+        program = classifier()
+        program.model[0].config = SimpleNamespace(name_or_path=source)
+        program.model[0].weight.data *= scale
+        return program
+
+    make("base", 1).train(out=tmp_path, steps=1)
+    make("moved/base", 1).train(out=tmp_path, steps=2)
+    with pytest.warns(UserWarning, match="belongs to the earlier pretrained model"):
+        make("other", 2).train(out=tmp_path, steps=3)
+
+
+@pytest.mark.filterwarnings("error", "ignore:resuming a checkpoint of a different script")
 def test_weights_that_were_trained_before_they_were_frozen_are_not_compared(tmp_path):
     for steps, is_trained in enumerate([False, True, False, False], 1):
         classifier(nn.LayerNorm(8).requires_grad_(is_trained)).train(

@@ -29,10 +29,12 @@ def train(directory, stop_step, **options):
 
 def main(directory, ending, stop_step):
     """Trains and prints the result. The first leader then kills itself, or waits for a file before it exits."""
-    print(json.dumps(train(directory, stop_step, stages=2)), flush=True)
+    is_second_phase = ending == "phases" and (directory / "trained").exists()
+    options = {"steps": 11, "out": directory / "second"} if is_second_phase else {}
+    print(json.dumps(train(directory, stop_step, stages=2, **options)), flush=True)
     with suppress(FileExistsError):
         (directory / "trained").touch(exist_ok=False)
-        if ending == "kill":
+        if ending != "wait":
             os.kill(os.getpid(), signal.SIGKILL)
         wait_for(directory / "signaled")
     (directory / "saved").touch()
@@ -60,6 +62,11 @@ def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, 
     assert (tmp_path / "saved").exists()
     assert "its callbacks have lost what they kept" in result.stderr
     assert "nothing was trained" not in result.stderr
+
+
+def test_a_restart_that_skips_the_finished_call_trains_the_next_one_fully(tmp_path):
+    lines = launch(__file__, tmp_path, "phases", 0, workers=2).stdout.splitlines()
+    assert [json.loads(line)[0] for line in lines] == [8, 11]
 
 
 @pytest.mark.parametrize(("has_coordinator", "stop_step"), [(False, "0"), (True, "3")])

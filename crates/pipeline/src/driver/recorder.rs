@@ -59,7 +59,7 @@ impl Recorder {
             is_finished: false,
         };
         let Some(run_dir) = &config.out else { return Ok((recorder, Vec::new())) };
-        recorder.directory = Some(take_over(run_dir, &config.course, name.is_some())?);
+        recorder.directory = Some(take_over(run_dir, &config.course, name.map(|_| recorder.run))?);
         let lines = ledger::read(run_dir)?.unwrap_or_default().lines;
         (recorder.deadline, recorder.prior.0) =
             (config.terms.effective_deadline(&lines), ledger::last_worker(&lines));

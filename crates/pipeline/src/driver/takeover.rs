@@ -20,13 +20,18 @@ pub(super) struct RunDirectory {
     pub(super) term: Term,
 }
 
-/// Becomes the leader of the run at `location`. A leader that was not elected respects the lock of a local
-/// directory.
+/// Becomes the leader of the run at `location`. `elected_run` is the run's ID if this leader was elected. It respects
+/// the lock of a local directory unless that belongs to its predecessor.
 ///
 /// # Errors
 /// Returns an error if the location is unusable, is locked or holds another run, whose leader then remains
 /// undisturbed.
-pub(super) fn take_over(location: &Path, spec: &TrainingSpec, is_elected: bool) -> Result<RunDirectory> {
+pub(super) fn take_over(
+    location: &Path,
+    spec: &TrainingSpec,
+    elected_run: Option<u64>,
+) -> Result<RunDirectory> {
+    let is_elected = elected_run.is_some();
     let reader = RunReader::open(location)?;
     let (store, is_remote) = (reader.store(), reader.store().local_dir().is_none());
     if !is_remote && store.to_string().contains("://") {
@@ -44,6 +49,13 @@ pub(super) fn take_over(location: &Path, spec: &TrainingSpec, is_elected: bool) 
     }
     if is_remote {
         store.check_conditional_writes()?;
+    }
+    // The leaders of two elections would depose each other again and again.
+    if let (Some(run), false) = (elected_run, is_remote)
+        && let Err(locked) = Ledger::open(location)
+        && last_run(location)?.is_some_and(|last_run| last_run != run)
+    {
+        return Err(locked);
     }
     let mut ledger = if is_elected { Ledger::take_over(location) } else { Ledger::open(location) }?;
     let writer = RunWriter::take_over(store, checkpoint::SERIES)?;
@@ -78,6 +90,15 @@ impl RunDirectory {
             )
         }))
     }
+}
+
+/// Returns the run ID that the latest leader has recorded.
+fn last_run(location: &Path) -> Result<Option<u64>> {
+    let lines = ledger::read(location)?.unwrap_or_default().lines;
+    Ok(lines.iter().rev().find_map(|line| match line.event {
+        Event::Begun { run, .. } => Some(run),
+        _ => None,
+    }))
 }
 
 /// Checks `spec` against the ledger of a run that has no checkpoint yet and may still be active.

@@ -148,6 +148,21 @@ fn another_job_does_not_depose_the_leader() {
 }
 
 #[test]
+fn the_leader_of_another_election_respects_the_lock() {
+    let (dir, mut errors) = (TempDir::new("elections").unwrap(), Vec::new());
+    let intrude = |event: &Event| {
+        if matches!(event, Event::Layout { .. }) {
+            let (mut config, planner) = setup(dir.path(), spec(), 1e9).unwrap();
+            config.terms.name = Some("other".into());
+            let (toy, hooks) = (&mut ToyModel::new(), &mut Hooks(|_: &Event| ()));
+            errors.extend(run_tensor_leader(&config, planner, toy, hooks, LeaderCopy::Keep, false).err());
+        }
+    };
+    lead(dir.path(), spec(), 1e9, intrude).unwrap();
+    assert!(errors[0].to_string().contains("is already the leader"), "{errors:?}");
+}
+
+#[test]
 fn a_restart_from_scratch_is_reported() {
     let dir = TempDir::new("scratch").unwrap();
     lead(dir.path(), spec(), 1e9, |_| ()).unwrap();

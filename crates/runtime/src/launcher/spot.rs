@@ -187,7 +187,7 @@ impl SpotLauncher {
             let is_ctrl_c = interrupted.swap(false, Ordering::Relaxed);
             let is_terminated = self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed);
             // Ctrl-C may follow a SIGTERM that a finished program was spared.
-            if (is_ctrl_c || is_terminated) && (!is_stopping || socket.finished_steps().is_some()) {
+            if (is_ctrl_c || is_terminated) && (!is_stopping || socket.finish_event().is_some()) {
                 is_stopping = true;
                 supervisor.stop(is_ctrl_c);
             }
@@ -245,7 +245,7 @@ impl SpotLauncher {
         if let Some(verdict) = verdict {
             return self.apply_verdict(verdict);
         }
-        let has_finished = socket.finished_steps().is_some() && code == 0;
+        let has_finished = socket.finish_event().is_some() && code == 0;
         if let (Some(mut campaign), Some(elector)) = (campaign, &elector) {
             campaign.stop();
             elector.release(match draining_since {

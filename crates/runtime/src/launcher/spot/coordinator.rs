@@ -10,6 +10,7 @@ use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
 use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use serde_json::json;
+use std::path::Path;
 use std::sync::Arc;
 
 impl SpotLauncher {
@@ -62,16 +63,56 @@ impl SpotLauncher {
     }
 }
 
-/// Returns the signature of a command that runs a program. Directories are left out because they may differ
-/// between hosts, and Python scripts are compared by content.
+/// Returns the signature of a command that runs a program. Python scripts are compared by content.
 fn program_signature(command: &[String]) -> Signature {
-    let file_name = |argument: &String| argument.trim_end_matches('/').rsplit('/').next().map(String::from);
+    let (working_dir, home) = (std::env::current_dir().ok(), std::env::home_dir());
+    let arguments = command
+        .iter()
+        .skip(1)
+        .map(|argument| portable_argument(argument, working_dir.as_deref(), home.as_deref()));
     let scripts = command.iter().filter(|argument| argument.ends_with(".py"));
     let checksums: Vec<_> =
         scripts.map(|script| std::fs::read(script).ok().map(|text| checksum(&text))).collect();
     let mut signature = Signature::new("a program");
-    signature
-        .insert("the program's arguments", &json!(command.iter().skip(1).map(file_name).collect::<Vec<_>>()));
+    signature.insert("the program's arguments", &json!(arguments.collect::<Vec<_>>()));
     signature.insert("the script", &json!(checksums));
     signature
+}
+
+/// Returns an argument without the parts that may differ between hosts: the directory of a script, the working directory
+/// and the home directory. Other directories may select the data or the output, so they distinguish jobs.
+fn portable_argument(argument: &str, working_dir: Option<&Path>, home: Option<&Path>) -> String {
+    if argument.ends_with(".py") {
+        return argument.rsplit('/').next().unwrap_or(argument).into();
+    }
+    let start = if argument.starts_with('/') { 0 } else { argument.find('=').map_or(0, |index| index + 1) };
+    let (name, value) = argument.split_at(start);
+    let below = |directory: Option<&Path>| Path::new(value).strip_prefix(directory?).ok();
+    match (below(working_dir).or(below(Some(Path::new(".")))), below(home)) {
+        (Some(path), _) => format!("{name}{}", path.display()),
+        (None, Some(path)) => format!("{name}~/{}", path.display()),
+        (None, None) => argument.trim_end_matches('/').into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_directories_of_a_host_are_left_out_of_an_argument() {
+        for (argument, expected) in [
+            ("/opt/code/train.py", "train.py"),
+            ("--out=/home/me/job/seed1/run/", "--out=seed1/run"),
+            ("./seed1/run", "seed1/run"),
+            ("/home/me/data/fold=1/x", "~/data/fold=1/x"),
+            ("s3://bucket/seed1/run/", "s3://bucket/seed1/run"),
+            ("/data/fold1/x", "/data/fold1/x"),
+        ] {
+            assert_eq!(
+                portable_argument(argument, Some("/home/me/job".as_ref()), Some("/home/me".as_ref())),
+                expected
+            );
+        }
+    }
 }

@@ -27,7 +27,7 @@ const DEFAULT_VARIABLES: [(&str, &str); 5] = [
     ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"),
 ];
 
-/// The variable with the number of steps after which the leader's predecessor had finished training, if it was then killed
+/// The variable with the event with which the leader's predecessor had finished training, if it was then killed
 /// before the program ended. The leader trains no further, and runs the rest of the program again.
 pub(super) const FINISHED_VARIABLE: &str = "DUNLIN_SPOT_FINISHED";
 

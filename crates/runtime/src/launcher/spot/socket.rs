@@ -46,7 +46,7 @@ struct Server {
     events: Vec<Value>,
     is_leader_requested: bool,
     has_had_child: bool,
-    finished_steps: Option<u64>,
+    finish_event: Option<Value>,
 }
 
 impl LauncherSocket {
@@ -68,7 +68,7 @@ impl LauncherSocket {
             events: Vec::new(),
             is_leader_requested: false,
             has_had_child: false,
-            finished_steps: None,
+            finish_event: None,
         }));
         let weak = Arc::downgrade(&server);
         std::thread::spawn(move || {
@@ -103,16 +103,16 @@ impl LauncherSocket {
         std::mem::take(&mut lock(&self.server).is_leader_requested)
     }
 
-    /// Returns the number of steps with which the local leader has finished training, if it has.
-    pub(super) fn finished_steps(&self) -> Option<u64> {
+    /// Returns the event with which the local leader has finished training, if it has.
+    pub(super) fn finish_event(&self) -> Option<Value> {
         let mut server = lock(&self.server);
         server.receive();
-        server.finished_steps
+        server.finish_event.clone()
     }
 
-    /// Resets [`LauncherSocket::finished_steps`] for a new leader.
-    pub(super) fn reset_finished_steps(&self) {
-        lock(&self.server).finished_steps = None;
+    /// Resets [`LauncherSocket::finish_event`] for a new leader.
+    pub(super) fn reset_finish_event(&self) {
+        lock(&self.server).finish_event = None;
     }
 
     /// Returns whether any child has connected.
@@ -142,7 +142,7 @@ impl Server {
                         Ok(message) if message["request"] == "find_leader" => self.is_leader_requested = true,
                         Ok(event) => {
                             if event["reason"] == "steps" || event["has_stopped_early"] == true {
-                                self.finished_steps = Some(event["step"].as_u64().unwrap_or(0));
+                                self.finish_event = Some(event.clone());
                             }
                             self.events.push(event);
                         }

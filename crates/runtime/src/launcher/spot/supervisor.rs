@@ -198,7 +198,7 @@ impl<'a> Supervisor<'a> {
 
     /// Returns whether the program is running its post-training code.
     fn has_finished_training(&self) -> bool {
-        self.socket.finished_steps().is_some()
+        self.socket.finish_event().is_some()
     }
 
     /// Processes an event from the local leader.
@@ -358,11 +358,11 @@ impl<'a> Supervisor<'a> {
             log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
             // Workers that had already finished must restart too.
             let count = self.worker_count() + std::mem::take(&mut self.finished_workers);
-            if let Some(steps) = self.socket.finished_steps() {
+            if let Some(event) = self.socket.finish_event() {
                 // The remaining workers are about to exit, but the new leader may have to repeat the last steps.
                 self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
-                self.socket.reset_finished_steps();
-                self.variables.push((FINISHED_VARIABLE, steps.to_string()));
+                self.socket.reset_finish_event();
+                self.variables.push((FINISHED_VARIABLE, event.to_string()));
             }
             return self.scale_up_to(count);
         }
