@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import signal
 import warnings
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -37,11 +37,14 @@ class PreemptionCallback(TrainerCallback):
         The number of optimizer steps between two checks for a notice. Each check is a collective of all ranks.
     """
 
+    #: Whether this process has a notice. One from the last step of a ``Trainer`` stops the next ``Trainer``.
+    _has_notice: ClassVar[bool] = False
+
     def __init__(self, check_every: int = 1) -> None:
         if not isinstance(check_every, int) or check_every < 1:
             raise ValueError(f"PreemptionCallback: check_every={check_every!r}; expected a positive number of steps")
         self._check_every = check_every
-        self._has_notice = self._is_stopping = self._awaits_epoch_end = False
+        self._is_stopping = self._awaits_epoch_end = False
         self._previous_handler: Any = None
         #: The script's ``save_strategy``, while another one replaces it.
         self._save_strategy: Any = None
@@ -50,6 +53,8 @@ class PreemptionCallback(TrainerCallback):
         """Start listening for a notice."""
         if getattr(args, "enable_jit_checkpoint", False):
             raise ValueError("PreemptionCallback: enable_jit_checkpoint=True handles SIGTERM too; use only one of them")
+        if getattr(args, "save_only_model", False):
+            raise ValueError("PreemptionCallback: resuming needs the optimizer's state; set save_only_model=False")
         if state.global_step >= state.max_steps and state.epoch % 1:
             warnings.warn(
                 f"dunlin: the checkpoint has reached max_steps={state.max_steps}, but Trainer will take another step; "
@@ -57,7 +62,7 @@ class PreemptionCallback(TrainerCallback):
                 RuntimeWarning,
                 stacklevel=1,
             )
-        self._is_stopping = self._awaits_epoch_end = False  # A notice from the last step of an earlier call remains.
+        self._is_stopping = self._awaits_epoch_end = False
         if signal.getsignal(signal.SIGTERM) != self._record_notice:
             self._previous_handler = signal.signal(signal.SIGTERM, self._record_notice)
 
@@ -90,7 +95,7 @@ class PreemptionCallback(TrainerCallback):
             dist.barrier()
         if state.is_world_process_zero:
             _LOG.warning("dunlin: preemption notice; saved step %d to %s", state.global_step, args.output_dir)
-        self._has_notice = False
+        PreemptionCallback._has_notice = False
         raise SystemExit(INTERRUPTED_EXIT_CODE)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -98,7 +103,7 @@ class PreemptionCallback(TrainerCallback):
         signal.signal(signal.SIGTERM, self._previous_handler or signal.SIG_DFL)
 
     def _record_notice(self, *_: object) -> None:
-        self._has_notice = True
+        PreemptionCallback._has_notice = True
 
     def _any_rank_has_notice(self, args: Any) -> bool:
         flag = torch.tensor(int(self._has_notice), device=args.device)

@@ -34,7 +34,8 @@ class Notice(TrainerCallback):
 
 
 @pytest.fixture(autouse=True)
-def restore_handler():
+def restore_handler(monkeypatch):
+    monkeypatch.setattr(PreemptionCallback, "_has_notice", False)
     handler = signal.getsignal(signal.SIGTERM)
     yield
     signal.signal(signal.SIGTERM, handler)
@@ -81,9 +82,17 @@ def test_a_resumed_run_has_the_evaluations_and_the_best_model_of_an_uninterrupte
     ("step", "options"), [(6, {"max_steps": 6}), (8, {}), (6, STEPS | {"sign": -1, "patience": 2})]
 )
 def test_training_finishes_after_a_notice_in_its_last_step(tmp_path, step, options):
-    result = train(tmp_path, notice=step, **options)
-    assert result[0] == step
-    assert result == train(tmp_path / "other", **options)
+    expected = train(tmp_path / "other", **options)
+    assert expected[0] == step
+    assert train(tmp_path, notice=step, **options) == expected
+    with pytest.raises(SystemExit, match="3"):
+        train(tmp_path / "next")
+    assert [path.name for path in tmp_path.glob("next/checkpoint-*")] == ["checkpoint-1"]
+
+
+def test_checkpoints_without_the_optimizer_are_rejected(tmp_path):
+    with pytest.raises(ValueError, match="save_only_model"):
+        train(tmp_path, save_only_model=True)
 
 
 def test_resuming_a_finished_run_gives_a_warning(tmp_path):
