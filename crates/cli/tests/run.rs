@@ -49,6 +49,8 @@ fn remote_run_is_downloaded_and_cleaned_up() {
     dir.run(&arguments)
         .assert_exit(2)
         .assert_error(&["there: this directory already contains a run", "--resume"]);
+    let recorded: serde_json::Value = serde_json::from_str(&dir.text("there/run.json")).unwrap();
+    assert_eq!(recorded["train"], dir.path("r.tsv").to_str().unwrap());
 }
 
 /// Starts the `train` command on the hosts of `dir`.

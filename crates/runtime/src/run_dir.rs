@@ -2,6 +2,7 @@
 
 mod evaluation;
 mod lock;
+pub(crate) mod origin;
 mod sharing;
 
 pub(crate) use lock::check_no_foreign_files;
@@ -26,8 +27,6 @@ use std::path::{Path, PathBuf};
 pub(crate) const TRIALS: &str = "trials.jsonl";
 /// The directory with the record of a job on remote hosts, whose download will replace the run.
 pub(crate) const RECORD_DIR: &str = ".dunlin-job";
-/// The variable with the directory on the launcher's machine that the working directory of a remote rank mirrors.
-pub(crate) const LAUNCHER_DIRECTORY_VARIABLE: &str = "DUNLIN_LAUNCHER_DIRECTORY";
 const EVENTS: &str = "events.jsonl";
 const METADATA: &str = "run.json";
 /// The main file of the model, which is installed last.
@@ -186,10 +185,9 @@ impl RunDir {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
             metadata.test_files = Some(self.test_files).filter(|count| *count > 1);
-            let directory = std::env::var(LAUNCHER_DIRECTORY_VARIABLE).ok();
-            metadata.working_directory = self
-                .training_pairs
-                .and_then(|_| directory.or_else(|| std::env::current_dir().ok()?.to_str().map(String::from)));
+            metadata.working_directory =
+                self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
+            origin::restore_paths(&mut metadata);
             let json =
                 serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
             self.writer.put(METADATA, &json)?;

@@ -7,6 +7,9 @@ use dunlin::data::{Format, Missing};
 use dunlin::run::{PARENT_KEY, Run};
 use dunlin::strategy::StrategySpec;
 
+/// The cluster that a run of `dunlin run --hosts` records. It has no host file, so it cannot be restored.
+const SSH_CLUSTER: &str = "hosts";
+
 impl TrainFlags {
     /// With `--resume`, returns the configuration of the run in `--out`, migrated to the current version.
     ///
@@ -45,6 +48,12 @@ impl TrainFlags {
     }
 }
 
+/// Returns whether the `given` cluster continues the `saved` one. Earlier releases recorded the file of an SSH job.
+fn is_same_cluster(given: &str, saved: &str) -> bool {
+    let is_ssh_job = given.starts_with("hosts:../") && [SSH_CLUSTER, "hosts:hosts.txt"].contains(&saved);
+    given == saved || is_ssh_job
+}
+
 /// Converts a saved `run` to flags, omitting those that could conflict with `flags`.
 fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     let to_text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), String::from);
@@ -58,7 +67,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     let columns = run.read.rating_columns().map(|(role, name)| format!("{role}={name}"));
     // The cluster options depend on each other, so restore either all of them or none.
     let same_cluster = flags.workers.is_none()
-        && flags.cluster.as_ref().is_none_or(|cluster| *cluster == run.cluster)
+        && flags.cluster.as_ref().is_none_or(|cluster| is_same_cluster(cluster, &run.cluster))
         && flags.servers.is_none();
     let same_strategy = flags
         .strategy
@@ -100,7 +109,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
             _ => Some(run.workers),
         }
         .filter(|_| same_cluster),
-        cluster: Some(run.cluster.clone()).filter(|_| same_cluster),
+        cluster: Some(run.cluster.clone()).filter(|cluster| same_cluster && cluster != SSH_CLUSTER),
         servers: Some(run.servers).filter(|servers| same_cluster && same_strategy && *servers > 0),
         memory: run.memory.filter(|_| same_cluster).map(|bytes| format!("{bytes}B")),
         lanes: Some(run.lanes),

@@ -116,19 +116,26 @@ fn an_unfetched_job_is_not_taken_for_the_result_of_other_data() {
     };
     finish();
     dir.run_line(&train).assert_exit(2).assert_error(&["a job on remote hosts uses this directory"]);
-    dir.write("r.tsv", dir.text("r.tsv") + "u1\ti2\t5\n");
+    let ratings = dir.text("r.tsv");
+    std::fs::remove_file(dir.path("r.tsv")).unwrap();
+    detach(&dir, SSH, &train).assert_exit(2).assert_error(&["r.tsv", "dunlin job attach there"]);
+    dir.write("r.tsv", ratings + "u1\ti2\t5\n");
     finish();
     let output = job(&dir, "fetch there").assert_exit(2).assert_error(&["the job has failed"]);
     assert_contains(&output.err, "the training data");
 }
 
 #[test]
-fn a_download_removes_the_exports_of_an_earlier_model() {
+fn a_download_removes_earlier_exports_and_can_be_resumed_locally() {
     let dir = test_dir();
     dir.run_line(&format!("{SHORT_RUN} --checkpoint-epochs 1 --out there")).assert_exit(0);
     assert!(dir.path("there/users.tsv").exists());
     start_remote(&dir, "train --out there --resume --epochs 4 --exports off").wait().assert_exit(0);
     assert!(!dir.path("there/users.tsv").exists());
+    assert_eq!(
+        dir.run_line("train --out there --resume --epochs 5 --json").assert_exit(0).json()["epochs"],
+        5
+    );
 }
 
 #[test]

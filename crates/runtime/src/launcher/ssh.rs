@@ -36,6 +36,7 @@ pub use status::JobStatus;
 use crate::console::log_line;
 use crate::launcher::process::{current_executable, flag_value};
 use crate::output_paths::check_directory;
+use crate::run_dir::origin::Origin;
 use crate::run_dir::{check_no_foreign_files, contains_run};
 use agent::{AgentConfig, AgentState};
 use dunlin::checkpoint;
@@ -83,15 +84,16 @@ impl RemoteJob {
         self.arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(Path::new)
     }
 
-    /// Returns a checksum of the locations, sizes and modification times of the run file and the `data`.
-    fn input_version(&self, data: &[PathBuf]) -> String {
+    /// Returns a checksum of the parent of `run`, and of the locations, sizes and modification times of its local inputs.
+    fn input_version(&self, run: &Run) -> Result<String> {
         let version = |path: &Path| {
             let file = path.metadata().ok()?;
             Some((path.canonicalize().ok()?, file.len(), file.modified().ok()?))
         };
+        let data = dunlin::train::staging::files(run)?;
         let versions: Vec<_> =
             data.iter().map(PathBuf::as_path).chain(self.run_file()).map(version).collect();
-        checksum(agent::encode(&versions).as_bytes())
+        Ok(checksum(agent::encode(&(versions, run.parent().map(|parent| parent.xxh3))).as_bytes()))
     }
 
     /// Returns whether `other` is the same command, apart from `--resume`.
@@ -158,10 +160,13 @@ impl RemoteCluster {
             )));
         }
         earlier.lock()?;
-        // The hosts have their own copies, so the local inputs may have been deleted since.
-        let data = resolve(&job.arguments).and_then(|run| dunlin::train::staging::files(&run));
-        let is_same_job = job.is_same_command(&earlier.record.job)
-            && data.ok().is_none_or(|data| job.input_version(&data) == earlier.record.input_version);
+        let advise = |error| {
+            Error::Usage(format!(
+                "{error}; to get the job on {login} regardless, run `dunlin job attach {name}`"
+            ))
+        };
+        let is_same_job =
+            job.is_same_command(&earlier.record.job) && earlier.has_same_inputs(resolve).map_err(advise)?;
         let state = match earlier.hosts[0].status(false) {
             Ok(status) => status.state,
             Err(error) if self.members.iter().any(|member| member.login == login) => {
@@ -204,8 +209,7 @@ impl RemoteCluster {
         check_reachable_paths(&job, &run)?;
         let files: Vec<&Path> =
             job.run_file().into_iter().chain(out.filter(|out| job.resume && out.exists())).collect();
-        let paths = local_paths(&job, &run);
-        let layout = Layout::new(paths.iter().copied().chain(data.iter().map(PathBuf::as_path)))?;
+        let layout = Layout::new(&local_paths(&job, &run))?;
         if let Some(out) =
             out.filter(|out| job.resume && !checkpoint::any(out) && !out.join("model.json").exists())
         {
@@ -217,7 +221,11 @@ impl RemoteCluster {
         let agent = AgentConfig {
             arguments: remote_arguments(&job, &run, &layout),
             working_directory: layout.on_host(Path::new(".")),
-            launcher_directory: layout.working_directory.clone(),
+            origin: Origin {
+                working_directory: layout.working_directory.clone(),
+                train: run.train.clone(),
+                test: run.test.clone(),
+            },
             run_dir: out.map(|out| layout.on_host(out)),
             run_url: job.out.clone().filter(|_| out.is_none()),
             // A rank can join only through a checkpoint, and the log of `--log-order` cannot be continued.
@@ -233,7 +241,7 @@ impl RemoteCluster {
         let record = JobRecord {
             format: record::FORMAT,
             directory: layout.working_directory,
-            input_version: job.input_version(&data),
+            input_version: job.input_version(&run)?,
             job,
             deployment,
             agent,
@@ -315,10 +323,12 @@ fn local_paths<'a>(job: &'a RemoteJob, run: &'a Run) -> Vec<&'a Path> {
 fn remote_arguments(job: &RemoteJob, run: &Run, layout: &Layout) -> Vec<String> {
     let mut arguments = job.arguments.clone();
     // Sources that only a run file or a resumed run names may have to be rewritten too.
-    for (flag, source) in [("--train", Some(&run.train)), ("--test", run.test.as_ref())] {
+    let vocabulary = run.read.vocabulary.as_deref().and_then(Path::to_str);
+    for (flag, source) in
+        [("--train", Some(&*run.train)), ("--test", run.test.as_deref()), ("--vocabulary", vocabulary)]
+    {
         if flag_value(&arguments, flag).is_none() {
-            arguments
-                .extend(source.iter().flat_map(|source| source.lines()).map(|line| format!("{flag}={line}")));
+            arguments.extend(source.into_iter().flat_map(str::lines).map(|line| format!("{flag}={line}")));
         }
     }
     let paths = local_paths(job, run);

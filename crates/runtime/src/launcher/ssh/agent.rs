@@ -13,6 +13,7 @@ pub(super) use state::{Entry, STATE_DIR};
 use crate::console::print_line;
 use crate::launcher::process::current_executable;
 use crate::output_paths::check_directory;
+use crate::run_dir::origin::Origin;
 use dunlin::comm::time::{Clock, Time, sleep};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -40,9 +41,8 @@ pub(super) struct AgentConfig {
     /// The working directory of the ranks. Like `run_dir`, it is relative to the job's directory.
     #[serde(default)]
     pub(super) working_directory: PathBuf,
-    /// The directory on the launcher's machine that it mirrors.
     #[serde(default)]
-    pub(super) launcher_directory: PathBuf,
+    pub(super) origin: Origin,
     /// The run directory on the first host, unless the run has none or writes to a bucket.
     pub(super) run_dir: Option<PathBuf>,
     /// The run's location if it is in a bucket instead.

@@ -88,7 +88,7 @@ impl StagingDir {
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;
         // tar fails if a running job changes a file, so the caller verifies the files instead.
         let script = format!(
-            "test -e {0} || exec echo absent; echo; tar -C {0} {tar_options} -cf - .; true",
+            "test -e {0} || exec echo absent; echo; cd {0} && tar {tar_options} -cf - .; true",
             quote(remote)
         );
         let bytes = host.script(&script).read(|reader| {
@@ -138,7 +138,7 @@ impl Drop for StagingDir {
 /// local user, even if that is root.
 fn extract(archive: impl io::Read, directory: &Path) -> io::Result<u64> {
     let mut tar =
-        Command::new("tar").arg("-C").arg(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;
+        Command::new("tar").current_dir(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;
     let mut archive = archive.take(u64::MAX);
     let copied = tar.stdin.take().map(|mut stdin| io::copy(&mut archive, &mut stdin));
     match (copied, tar.wait()?.success()) {

@@ -98,6 +98,12 @@ impl Job {
         self.record_dir.iter_mut().try_for_each(|record_dir| record_dir.lock(&self.name))
     }
 
+    /// Returns whether the job's command selects the files that were uploaded, and they have not changed since.
+    pub(super) fn has_same_inputs(&self, resolve: Resolver<'_>) -> Result<bool> {
+        let JobRecord { job, input_version, .. } = &self.record;
+        Ok(job.input_version(&resolve(&job.arguments)?)? == *input_version)
+    }
+
     /// Returns the run directory on the first host and its local copy.
     pub(super) fn directories(&self) -> Option<(String, PathBuf)> {
         let run_dir = self.record.agent.run_dir.as_ref()?;
@@ -286,6 +292,12 @@ impl Job {
                 self.record.agent.restarts && self.record.job.is_elastic && has_checkpoint && has_hosts;
             if !may_resume || INTERRUPTED.load(Ordering::Relaxed) || failovers.restart((), now).is_none() {
                 break self.abandon();
+            }
+            if !self.has_same_inputs(resolve).unwrap_or(false) {
+                break format!(
+                    "the local input files have changed since they were uploaded; {}",
+                    self.abandon()
+                );
             }
             self = self.fail_over(download.is_ok(), resolve)?;
         };

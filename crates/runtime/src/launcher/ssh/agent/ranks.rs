@@ -4,7 +4,7 @@ use super::AgentConfig;
 use super::state::{self, Entry};
 use crate::control::SUPERVISED_VARIABLE;
 use crate::launcher::process::{STABLE_PERIOD, child_command};
-use crate::run_dir::LAUNCHER_DIRECTORY_VARIABLE;
+use crate::run_dir::origin::ORIGIN_VARIABLE;
 use crate::timeouts::Timeouts;
 use dunlin::comm::RankFailure;
 use dunlin::comm::supervisor::{Driver, Exit, Process, RestartPolicy, is_replaceable};
@@ -178,9 +178,7 @@ impl RankProcess {
         command.args(["--rank", &rank.to_string(), "--token-file"]).arg(job_dir.join("token.txt"));
         std::fs::create_dir_all(&config.working_directory)
             .map_err(Error::io("cannot create the working directory"))?;
-        command
-            .current_dir(&config.working_directory)
-            .env(LAUNCHER_DIRECTORY_VARIABLE, &config.launcher_directory);
+        command.current_dir(&config.working_directory).env(ORIGIN_VARIABLE, super::encode(&config.origin));
         command.env(SUPERVISED_VARIABLE, "1");
         // The rank inherits the lock, so the job counts as running until it exits, even if the agent is killed.
         command.stdin(Stdio::inherit()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,0 +1,30 @@
+//! The record of a run that `dunlin run --hosts` has started. It is downloaded, so it must name the launcher's paths.
+
+use dunlin::checkpoint::run_metadata::RunMetadata;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The variable with the [`Origin`] of a rank, as JSON.
+pub(crate) const ORIGIN_VARIABLE: &str = "DUNLIN_ORIGIN";
+
+/// The working directory and the data of a run, as they are named on the launcher's machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) working_directory: PathBuf,
+    pub(crate) train: String,
+    pub(crate) test: Option<String>,
+}
+
+/// Replaces the paths that are valid only on the hosts, if a launcher has started this process there.
+pub(super) fn restore_paths(metadata: &mut RunMetadata) {
+    let Some(origin) =
+        std::env::var(ORIGIN_VARIABLE).ok().and_then(|json| serde_json::from_str::<Origin>(&json).ok())
+    else {
+        return;
+    };
+    (metadata.run.train, metadata.run.test) = (origin.train, origin.test);
+    metadata.run.cluster = "hosts".into(); // The host file is deleted with the job.
+    if metadata.working_directory.is_some() {
+        metadata.working_directory = origin.working_directory.to_str().map(String::from);
+    }
+}
