@@ -25,7 +25,7 @@ from ._core import run_spot_leader, run_spot_worker, steps_per_epoch
 from ._paths import run_location
 from ._spot.callbacks import AfterStep, Progress, checked
 from ._spot.lazy_imports import StandardOptimizer, preload
-from ._spot.run_hooks import RunHooks, print_message
+from ._spot.run_hooks import FINISHED_VARIABLE, RunHooks, print_message
 from ._spot.stalls import StallMonitor
 from ._stdio import flush_or_discard
 
@@ -400,7 +400,7 @@ def train(
             out=run_directory,
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
             leader_copy=has_copy,
-            was_finished=finished_steps is not None,
+            was_finished=FINISHED_VARIABLE in env,
         )
         local_state_check.finish()
         if completed is not None and (completed >= last_step or hooks.has_stopped_early):

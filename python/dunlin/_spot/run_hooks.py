@@ -13,6 +13,8 @@ from typing import Any
 
 from .launcher import Launcher
 
+#: The variable with the last event of a leader that had finished training when it was killed.
+FINISHED_VARIABLE = "DUNLIN_SPOT_FINISHED"
 #: The time between progress lines.
 _PROGRESS_SECONDS = 2.0
 
@@ -85,7 +87,7 @@ class RunHooks:
 
     def finished_steps(self) -> int | None:
         """Returns the steps with which an earlier leader finished this call, if it was then killed and restarted."""
-        event = json.loads(os.environ.get("DUNLIN_SPOT_FINISHED", "{}"))
+        event = json.loads(os.environ.get(FINISHED_VARIABLE, "{}"))
         return int(event["step"]) if event.get("call_id") == self.call_id else None
 
     def next_request(self) -> tuple[str, float | None] | None:

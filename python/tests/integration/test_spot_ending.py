@@ -30,7 +30,7 @@ def train(directory, stop_step, **options):
 def main(directory, ending, stop_step):
     """Trains and prints the result. The first leader then kills itself, or waits for a file before it exits."""
     is_second_phase = ending == "phases" and (directory / "trained").exists()
-    options = {"steps": 11, "out": directory / "second"} if is_second_phase else {}
+    options = {"steps": 11} if is_second_phase else {}
     print(json.dumps(train(directory, stop_step, stages=2, **options)), flush=True)
     with suppress(FileExistsError):
         (directory / "trained").touch(exist_ok=False)
@@ -64,8 +64,9 @@ def test_a_leader_that_is_killed_after_training_saves_the_same_result(tmp_path, 
     assert "nothing was trained" not in result.stderr
 
 
-def test_a_restart_that_skips_the_finished_call_trains_the_next_one_fully(tmp_path):
-    lines = launch(__file__, tmp_path, "phases", 0, workers=2).stdout.splitlines()
+@pytest.mark.parametrize("has_coordinator", [True])
+def test_a_restart_that_skips_the_finished_call_trains_the_next_one_fully(tmp_path, flags):
+    lines = launch(__file__, tmp_path, "phases", 0, workers=2, flags=flags).stdout.splitlines()
     assert [json.loads(line)[0] for line in lines] == [8, 11]
 
 
