@@ -47,20 +47,25 @@ impl AtomicFile {
     /// Returns the operating system's error, or an error if another writer has started in the meantime.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        self.check_ownership()?;
+        if !is_same_file(&self.temporary, &self.file) {
+            return Err(lost_ownership());
+        }
+        let metadata = self.file.metadata()?;
         // A later writer may still replace the temporary file, so it is checked again under a name that no writer shares.
-        let private = self.temporary.with_file_name(format!(".dunlin-{}.tmp", self.file.metadata()?.ino()));
+        let private = self.temporary.with_file_name(format!(".dunlin-{}.tmp", metadata.ino()));
         std::fs::rename(&self.temporary, &private)?;
         self.temporary = private;
-        self.check_ownership().inspect_err(|_| drop(std::fs::remove_file(&self.temporary)))?;
+        // On some FUSE mounts, a rename changes the inode number.
+        if !is_same_file(&self.temporary, &self.file) && self.temporary.metadata()?.len() != metadata.len() {
+            return std::fs::remove_file(&self.temporary).and(Err(lost_ownership()));
+        }
         std::fs::rename(&self.temporary, &self.destination)?;
         self.destination.parent().map_or(Ok(()), sync_dir)
     }
+}
 
-    fn check_ownership(&self) -> io::Result<()> {
-        let text = "another process has written it too, or deleted its temporary file";
-        if is_same_file(&self.temporary, &self.file) { Ok(()) } else { Err(io::Error::other(text)) }
-    }
+fn lost_ownership() -> io::Error {
+    io::Error::other("another process has written it too, or deleted its temporary file")
 }
 
 impl Drop for AtomicFile {
