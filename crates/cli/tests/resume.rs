@@ -696,8 +696,6 @@ fn the_same_command_resumes_a_run_that_chose_one_worker() {
     let (dir, train) =
         (TestDir::new(), "train mf --train sample:ratings --workers 2 --checkpoint-epochs 1 --out run");
     assert_contains(&dir.run_line(&format!("{train} --epochs 1")).assert_exit(0).err, "using one worker");
-    assert_eq!(
-        dir.run_line(&format!("{train} --epochs 2 --resume --json")).assert_exit(0).json()["epochs"],
-        2
-    );
+    let output = dir.run_line(&format!("{train} --epochs 2 --resume --json")).assert_exit(0);
+    assert!(output.json()["epochs"] == 2 && output.err.contains("the run has one lane"), "{output}");
 }

@@ -6,9 +6,8 @@ use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Format, Missing};
 use dunlin::run::{PARENT_KEY, Run};
 use dunlin::strategy::StrategySpec;
-
-/// The cluster that a run of `dunlin run --hosts` records. It has no host file, so it cannot be restored.
-const SSH_CLUSTER: &str = "hosts";
+use dunlin_runtime::console::log_line;
+use dunlin_runtime::launcher::ssh::{RECORDED_CLUSTER, is_remote_rank};
 
 impl TrainFlags {
     /// With `--resume`, returns the configuration of the run in `--out`, migrated to the current version.
@@ -36,10 +35,13 @@ impl TrainFlags {
         let Some(run) = self.saved_run()? else { return Ok(self) };
         Ok(match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
-            // The same command started this run, but chose one worker.
+            // The same command may have started this run, and chosen one worker.
             _ if run.lanes == 1
                 && (TrainFlags { resume: false, ..self.clone() }).workers_are_only_a_hint() =>
             {
+                if self.workers.is_some_and(|workers| workers > 1) {
+                    log_line("dunlin: using one worker, because the run has one lane");
+                }
                 let flags = TrainFlags { workers: None, ..self };
                 saved_flags(&run, &flags).overridden_by(&flags)
             }
@@ -48,10 +50,9 @@ impl TrainFlags {
     }
 }
 
-/// Returns whether the `given` cluster continues the `saved` one. Earlier releases recorded the file of an SSH job.
+/// Returns whether the `given` cluster continues the `saved` one. The host file of an SSH job has no fixed path.
 fn is_same_cluster(given: &str, saved: &str) -> bool {
-    let is_ssh_job = given.starts_with("hosts:../") && [SSH_CLUSTER, "hosts:hosts.txt"].contains(&saved);
-    given == saved || is_ssh_job
+    given == saved || is_remote_rank() && saved.split(':').next() == Some(RECORDED_CLUSTER)
 }
 
 /// Converts a saved `run` to flags, omitting those that could conflict with `flags`.
@@ -109,7 +110,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
             _ => Some(run.workers),
         }
         .filter(|_| same_cluster),
-        cluster: Some(run.cluster.clone()).filter(|cluster| same_cluster && cluster != SSH_CLUSTER),
+        cluster: Some(run.cluster.clone()).filter(|cluster| same_cluster && cluster != RECORDED_CLUSTER),
         servers: Some(run.servers).filter(|servers| same_cluster && same_strategy && *servers > 0),
         memory: run.memory.filter(|_| same_cluster).map(|bytes| format!("{bytes}B")),
         lanes: Some(run.lanes),

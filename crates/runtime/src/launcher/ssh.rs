@@ -26,6 +26,7 @@ mod record;
 mod shell;
 mod status;
 
+pub use crate::run_dir::origin::{RECORDED_CLUSTER, is_remote_rank};
 pub use agent::run_agent;
 pub use host::RemoteOptions;
 pub use job::Job;
@@ -192,7 +193,13 @@ impl RemoteCluster {
         if state == AgentState::Running || (has_finished && is_same_job) {
             return Ok(Some(earlier));
         }
-        earlier.collect(has_finished).map(|_| None)
+        if earlier.collect(has_finished)? && has_finished && !checkpoint::any(out) {
+            return Err(Error::Usage(format!(
+                "{name}: downloaded the finished job, which had other options or input files and has no checkpoint to \
+                 resume from; to train again, choose another directory with --out"
+            )));
+        }
+        Ok(None)
     }
 
     /// Validates `job` and starts it on the hosts.
@@ -225,6 +232,7 @@ impl RemoteCluster {
                 working_directory: layout.working_directory.clone(),
                 train: run.train.clone(),
                 test: run.test.clone(),
+                vocabulary: run.read.vocabulary.clone(),
             },
             run_dir: out.map(|out| layout.on_host(out)),
             run_url: job.out.clone().filter(|_| out.is_none()),
@@ -334,11 +342,13 @@ fn remote_arguments(job: &RemoteJob, run: &Run, layout: &Layout) -> Vec<String> 
     let paths = local_paths(job, run);
     let is_local = |value: &str| paths.iter().any(|path| path.as_os_str() == value);
     let rewrite = |argument: &String| {
-        // The value is the whole argument, or follows the name of a flag or a setting.
-        let mut starts = std::iter::once(0).chain(argument.match_indices('=').map(|(index, _)| index + 1));
-        match starts.find(|start| is_local(&argument[*start..])).map(|start| argument.split_at(start)) {
-            Some((name, value)) => format!("{name}{}", layout.portable(Path::new(value)).display()),
-            None => argument.clone(),
+        // A path in a setting stays as it is, because a resumed run must have the same settings.
+        let start = argument.find('=').filter(|_| argument.starts_with("--")).map_or(0, |index| index + 1);
+        match argument.split_at(start) {
+            (flag, value) if is_local(value) => {
+                format!("{flag}{}", layout.portable(Path::new(value)).display())
+            }
+            _ => argument.clone(),
         }
     };
     arguments.iter().map(rewrite).collect()

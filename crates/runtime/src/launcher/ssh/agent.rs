@@ -39,9 +39,7 @@ pub(super) struct AgentConfig {
     /// The `train` command, with the paths that it has on the hosts.
     pub(super) arguments: Vec<String>,
     /// The working directory of the ranks. Like `run_dir`, it is relative to the job's directory.
-    #[serde(default)]
     pub(super) working_directory: PathBuf,
-    #[serde(default)]
     pub(super) origin: Origin,
     /// The run directory on the first host, unless the run has none or writes to a bucket.
     pub(super) run_dir: Option<PathBuf>,

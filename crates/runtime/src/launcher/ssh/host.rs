@@ -55,7 +55,6 @@ pub(super) struct Deployment {
     /// The checksum of the executable. A host that already has it skips the upload.
     program_hash: String,
     /// The local directory to which `files` and `data` are relative.
-    #[serde(default)]
     pub(super) root: PathBuf,
     /// The files that every host receives.
     pub(super) files: Vec<PathBuf>,

@@ -151,7 +151,7 @@ impl Job {
         if self.hosts[0].status(false)?.state == AgentState::Missing {
             let (login, name) = (&self.hosts[0].login, self.name.display());
             return Err(Error::Usage(format!(
-                "the job has not started on {login}; if its launcher is still uploading, interrupt that or retry, and \
+                "the job has not started on {login}, or that host has lost it; if its launcher is still uploading, interrupt that or retry, and \
                  otherwise remove the job with `dunlin job fetch {name}`"
             )));
         }
@@ -293,11 +293,14 @@ impl Job {
             if !may_resume || INTERRUPTED.load(Ordering::Relaxed) || failovers.restart((), now).is_none() {
                 break self.abandon();
             }
-            if !self.has_same_inputs(resolve).unwrap_or(false) {
-                break format!(
-                    "the local input files have changed since they were uploaded; {}",
-                    self.abandon()
-                );
+            let obstacle = match self.has_same_inputs(resolve) {
+                Ok(is_same) => {
+                    (!is_same).then(|| "the local input files have changed since they were uploaded".into())
+                }
+                Err(error) => Some(error.to_string()),
+            };
+            if let Some(obstacle) = obstacle {
+                break format!("{obstacle}; {}", self.abandon());
             }
             self = self.fail_over(download.is_ok(), resolve)?;
         };

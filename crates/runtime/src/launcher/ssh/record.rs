@@ -16,7 +16,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// The current format version.
-pub(super) const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 2;
 
 /// The description of a job that has files on its hosts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -25,7 +25,6 @@ pub(super) struct JobRecord {
     /// The launcher's working directory, to which the paths in `job` are relative.
     pub(super) directory: PathBuf,
     /// See [`RemoteJob::input_version`].
-    #[serde(default)]
     pub(super) input_version: String,
     pub(super) job: RemoteJob,
     pub(super) deployment: Deployment,
