@@ -29,9 +29,9 @@ spec:
       # Nor do the pods that exit because another was evicted (3) or lost (4).
       - action: Ignore
         onExitCodes: {operator: In, values: [3, 4]}
-      # A restart cannot fix invalid input (2) or divergence (5).
+      # A restart cannot fix invalid input (2), divergence (5) or lost input (8).
       - action: FailJob
-        onExitCodes: {operator: In, values: [2, 5]}
+        onExitCodes: {operator: In, values: [2, 5, 8]}
   # The run is complete when rank 0 succeeds. Kubernetes then deletes any replacement that is still waiting to join.
   successPolicy:
     rules:

@@ -17,7 +17,7 @@ pub(crate) fn to_py_err(error: Error) -> PyErr {
             PySystemExit::new_err(status)
         }
         (Error::Io { .. }, _) => PyOSError::new_err(text),
-        (_, 2) => PyValueError::new_err(text),
+        (_, 2 | dunlin::comm::RankFailure::INPUT_LOST) => PyValueError::new_err(text),
         (_, 3) => PyKeyboardInterrupt::new_err(text),
         _ => PyRuntimeError::new_err(text),
     }

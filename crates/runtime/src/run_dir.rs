@@ -17,7 +17,7 @@ use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
 use dunlin::train::Source;
-use dunlin::{Error, Result};
+use dunlin::{Error, Result, checkpoint};
 use dunlin_os::temp_dir::TempDir;
 use dunlin_report::format::{file_list, plural};
 use dunlin_store::{EventFile, RunWriter, Staged, Store};
@@ -106,7 +106,7 @@ impl RunDir {
             warn_about_lost_test_files(path, run, test_files);
         }
         Ok(RunDir {
-            writer,
+            writer: writer.map_or_else(|| RunWriter::take_over(&store, checkpoint::SERIES), Ok)?,
             run: run.clone(),
             fingerprint,
             training_pairs: source.training_pairs(),

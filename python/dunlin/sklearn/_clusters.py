@@ -101,7 +101,7 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
 
     def _trained_centers(self) -> NDArray[np.float64]:
         centers = self._model.table("centres").T.astype(np.float64) + np.array(self._model._core.origins() or 0.0)
-        return centers if self._offset is None else centers + self._offset
+        return np.asarray(centers if self._offset is None else centers + self._offset)
 
     def _nearest_centers(self, X: Any) -> tuple[NDArray[Any], NDArray[Any]]:
         """Returns the index of each row's nearest center in `cluster_centers_`, and its squared distance."""

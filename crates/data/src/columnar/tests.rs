@@ -403,7 +403,8 @@ fn id_columns_follow_their_names_and_may_have_any_scalar_type() {
 
 #[test]
 fn ids_are_not_taken_from_a_file_that_replaced_the_rows() {
-    let (directory, options) = (TestDir::new(), ReadOptions::default());
+    let directory = TestDir::new();
+    let options = ReadOptions { categorical: vec!["id".into()], ..ReadOptions::default() };
     let write =
         |ids: &[&str]| write_part(&directory, "a", vec![("id", texts(ids)), ("label", texts(&["x", "y"]))]);
     write(&["1", "2"]);

@@ -22,8 +22,8 @@ const RUN_FILES: [&str; 7] = [
     "checkpoints",
 ];
 
-/// Takes over `store` for `run`, whose training data has the given `fingerprint`. Returns its writer, its event log and
-/// whether it already held this run. A local log stays locked until it is closed or the process exits.
+/// Opens the event log in `store` for `run`, whose training data has the given `fingerprint`. Returns the writer that has
+/// claimed a new run in a bucket, the log, and whether the directory already held this run. A local log stays locked until it is closed or the process exits.
 ///
 /// An elected leader does not wait for the lock of its predecessor, and a bucket has no locks. In both cases, opening
 /// the log deposes its writer, so every check comes first.
@@ -36,7 +36,7 @@ pub(super) fn acquire(
     run: &Run,
     fingerprint: &str,
     control: &RunControl,
-) -> Result<(RunWriter, EventFile, bool)> {
+) -> Result<(Option<RunWriter>, EventFile, bool)> {
     let (path, is_local) = (store.location(), store.local_dir().is_some());
     let locked = if is_local { lock(store, run, control)? } else { None };
     let reader = RunReader::open(path)?;
@@ -103,7 +103,6 @@ pub(super) fn acquire(
         }
     };
     control.claim_directory(path);
-    let writer = writer.map_or_else(|| RunWriter::take_over(store, checkpoint::SERIES), Ok)?;
     Ok((writer, file, is_used || has_checkpoint))
 }
 
