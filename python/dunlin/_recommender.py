@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import BytesIO
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from ._id_storage import decode_ids, encode_ids
 from ._ids import UNKNOWN, Ids, as_ids
 from ._messages import python_errors, translate, warn
 from ._paths import local_path, run_location
-from ._train import RECOMMENDER_FILES, Model, fit_ratings, load
+from ._train import RECOMMENDER_FILES, Model, fit_ratings, from_core
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -304,15 +305,17 @@ class Recommender:
 
     @classmethod
     def load(cls, path: str | PathLike[str], *, seen: Any = None) -> Self:
-        """Loads a directory written by `save`, or the run directory or URL of an `mf` or `implicit` model.
+        """Loads a directory written by `save`, or the run directory, URL or registry of an `mf` or `implicit` model.
 
         `seen` holds the items that `recommend` excludes: files, or `(users, items)`. The default is the training data,
         which for a run directory are read again from their files, as `dunlin recommend` does. The IDs of a run
         directory are integers if all of them look like integers, unless the training data declares them as text.
         """
         path = path if os.path.isdir(path) else run_location(path, "path")
-        is_saved = os.path.exists(os.path.join(path, _SETTINGS_FILE))
-        loaded = cls._load_saved(path) if is_saved else cls._load_run(path)
+        core = _core.Trained.load(path)
+        settings = core.file(_SETTINGS_FILE)
+        is_saved = settings is not None
+        loaded = cls._load_run(path, core) if settings is None else cls._load_saved(path, core, json.loads(settings))
         if (files := _data.file_list(seen)) is not None:
             loaded._set_seen(*loaded._model._core.seen_pairs(path, files))
         elif seen is not None:
@@ -328,8 +331,8 @@ class Recommender:
         return loaded
 
     @classmethod
-    def _load_run(cls, path: str | PathLike[str]) -> Self:
-        model = load(path)
+    def _load_run(cls, path: str | PathLike[str], core: _core.Trained) -> Self:
+        model = from_core(core)
         if model.name not in ("mf", "implicit"):
             raise ValueError(f"{path} contains a {model.name} model, not mf or implicit; open it with dunlin.load")
         is_implicit, penalty = model.name == "implicit", model.settings["regularisation"]
@@ -343,14 +346,14 @@ class Recommender:
         return loaded
 
     @classmethod
-    def _load_saved(cls, path: str | PathLike[str]) -> Self:
-        with open(os.path.join(path, _SETTINGS_FILE)) as settings:
-            loaded = cls(**json.load(settings))
-        with np.load(os.path.join(path, _ARRAYS_FILE), allow_pickle=False) as file:
+    def _load_saved(cls, path: str | PathLike[str], core: _core.Trained, settings: dict[str, Any]) -> Self:
+        loaded, arrays = cls(**settings), core.file(_ARRAYS_FILE)
+        if arrays is None:
+            raise FileNotFoundError(f"{os.path.join(path, _ARRAYS_FILE)} is missing; save the recommender again")
+        with np.load(BytesIO(arrays), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
             ids = Ids(decode_ids("users", file)), Ids(decode_ids("items", file))
             checksums = json.loads(file.get(_CHECKSUMS, "{}"))
-        core = _core.Trained.load(path)
         if checksums and not core.checksums().items() <= checksums.items():
             raise ValueError(
                 f"{os.path.join(path, _ARRAYS_FILE)} does not match the model in this directory; a save is in "

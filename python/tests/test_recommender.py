@@ -131,6 +131,14 @@ def test_saving_another_model_removes_the_earlier_exports(recommender, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.tsv")) == ["centres.tsv", "notes.tsv"]
 
 
+def test_a_promoted_recommender_keeps_its_seen_items_and_settings(recommender, tmp_path):
+    recommender.save(tmp_path / "saved")
+    dunlin.promote(tmp_path / "saved", tmp_path / "live")
+    loaded = dunlin.Recommender.load(tmp_path / "live")
+    assert loaded.epochs == recommender.epochs
+    np.testing.assert_array_equal(loaded.recommend(3)[0], recommender.recommend(3)[0])
+
+
 def test_lists_of_the_wrong_length_are_rejected(recommender):
     with pytest.raises(ValueError, match="once for each"):
         recommender.similar(["film 0", "film 1"])

@@ -332,7 +332,7 @@ def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
 def test_promoting_and_rolling_back(tmp_path: Path) -> None:
     X, y = datasets.load_iris(return_X_y=True)
     live, first = tmp_path / "live", dunlin.train("softmax", (X[::2], y[::2]))
-    assert dunlin.promote(first, live)["version"] == 1
+    assert [dunlin.promote(first, live)["version"] for _ in range(2)] == [1, 1]
     second = dunlin.train("softmax", (X, y), parent=live, out=tmp_path / "second")
     assert dunlin.promote(tmp_path / "second", live)["replaces"] == 1
     np.testing.assert_array_equal(dunlin.load(live).predict(X), second.predict(X))

@@ -411,6 +411,30 @@ fn a_loaded_model_keeps_its_seen_items_if_another_becomes_current() {
 }
 
 #[test]
+fn a_model_with_the_same_weights_and_other_ids_is_a_new_version() {
+    let dir = TestDir::new();
+    for (prefix, version) in [("i", 1), ("corrected", 2)] {
+        dir.write("r.tsv", format!("a\t{prefix}1\t5\na\t{prefix}2\t1\nb\t{prefix}1\t4\n"));
+        dir.run_line("train mf --train r.tsv --epochs 1 --out run").assert_exit(0);
+        assert_eq!(dunlin(&dir, "promote run live --json").assert_exit(0).json()["version"], version);
+        assert_contains(&dunlin(&dir, "recommend live b").assert_exit(0).out, &format!("{prefix}2"));
+        dir.remove_dir("run");
+    }
+}
+
+#[test]
+fn a_retried_command_keeps_its_parent_after_a_promotion() {
+    let dir = with_ratings();
+    let train = "train --from live --train new.tsv --checkpoint-epochs 1 --resume --quiet";
+    dunlin(&dir, "promote old live").assert_exit(0);
+    dunlin(&dir, &format!("{train} --epochs 2 --out whole")).assert_exit(0);
+    dunlin(&dir, &format!("{train} --epochs 1 --out part")).assert_exit(0);
+    dunlin(&dir, "promote whole live").assert_exit(0);
+    dunlin(&dir, &format!("{train} --epochs 2 --out part")).assert_exit(0);
+    assert!(dir.model("part") == dir.model("whole"));
+}
+
+#[test]
 fn concurrent_promotions_take_effect_one_after_the_other() {
     let dir = with_ratings();
     let runs = ["a", "b", "c", "d"];

@@ -131,6 +131,12 @@ impl TrainedModel {
         py.detach(|| self.saved_model.replace(&path, MODELS)).map(by_key).map_err(to_py_err)
     }
 
+    /// Returns the contents of a file in the directory from which the model was loaded, if it exists.
+    fn file(&self, py: Python, name: &str) -> PyResult<Option<Vec<u8>>> {
+        let read = |directory| py.detach(|| self.saved_model.file_beside(directory, name)).map_err(to_py_err);
+        self.directory.as_deref().map_or(Ok(None), read)
+    }
+
     /// Returns the checksums in the `model.json` from which the model was loaded.
     fn checksums(&self) -> HashMap<&'static str, String> {
         by_key(self.saved_model.checksums())

@@ -4,6 +4,7 @@ use crate::flags::TrainFlags;
 use dunlin::Result;
 use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Format, Missing};
+use dunlin::model::registry;
 use dunlin::run::{PARENT_KEY, Run};
 use dunlin::strategy::StrategySpec;
 use dunlin_runtime::console::log_line;
@@ -31,8 +32,10 @@ impl TrainFlags {
     }
 
     /// With `--resume`, fills in omitted flags from the run in `--out`.
-    pub(crate) fn with_saved_run(self) -> Result<TrainFlags> {
+    pub(crate) fn with_saved_run(mut self) -> Result<TrainFlags> {
         let Some(run) = self.saved_run()? else { return Ok(self) };
+        // The run keeps the version that it started from, even if another has been promoted since.
+        self.from.take_if(|from| run.parent().is_some_and(|parent| registry::has_parent(from, &parent)));
         Ok(match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
             // The same command may have started this run, and chosen one worker.

@@ -196,7 +196,7 @@ impl TrainFlags {
         // `dunlin run -n` sets this variable for its children.
         let cluster = flags.cluster.or_else(|| std::env::var("DUNLIN_CLUSTER").ok());
         let flags = TrainFlags { cluster, ..flags };
-        if let (true, None, Some(out)) = (flags.resume, &flags.model, &flags.out) {
+        if let (true, None, None, Some(out)) = (flags.resume, &flags.model, &flags.from, &flags.out) {
             let message = format!(
                 "--resume: {} contains no run to resume; specify a model and data to start a new one",
                 out.display()

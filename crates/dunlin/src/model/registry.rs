@@ -12,6 +12,7 @@
 use super::parent::absolute;
 use super::saved::{CARD, NAMES};
 use super::{Card, Model, SavedModel};
+use crate::run::ParentId;
 use crate::table::io::MODEL;
 use crate::util::location::reject_unsupported_url;
 use crate::{Error, Result};
@@ -25,6 +26,8 @@ const VERSIONS: &str = "versions";
 const PROMOTIONS: &str = "promotions";
 /// The run's configuration. It is copied too, because a recommender finds its training data there.
 pub(super) const RUN_METADATA: &str = "run.json";
+/// The files that describe a model besides its own. Python's `Recommender.save` writes the last two.
+const COMPANIONS: [&str; 3] = [RUN_METADATA, "recommender.json", "recommender.npz"];
 /// The current format version of an [`Entry`].
 const FORMAT: u32 = 1;
 /// The maximum number of times that a command loses the race for the next record.
@@ -162,7 +165,7 @@ pub fn check_not_registry(out: &Path) -> Result<()> {
 }
 
 /// Copies the model at `source` into `registry`, which is created if necessary, and makes it the current version.
-/// Promoting the current model again changes nothing. `models` lists the known models.
+/// Promoting the same files again changes nothing. `models` lists the known models.
 ///
 /// # Errors
 /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if `registry` is a run directory. After an error of
@@ -170,8 +173,7 @@ pub fn check_not_registry(out: &Path) -> Result<()> {
 pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Version> {
     let (mut log, source) = (Log::open(registry)?, resolve(source)?);
     SavedModel::open(&source, models)?;
-    let Card { model, xxh3, .. } = Card::read(&source, models)?;
-    let (origin, xxh3) = (absolute(&source)?, xxh3.unwrap_or_default());
+    let origin = absolute(&source)?;
     let target = RunReader::open(registry)?;
     if target.contains(CARD)? || target.contains(RUN_METADATA)? {
         return Err(Error::Usage(format!(
@@ -179,21 +181,21 @@ pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Versi
             log.store
         )));
     }
-    if let Some(last) =
-        log.last()?.filter(|last| (&last.current.source, &last.current.xxh3) == (&origin, &xxh3))
+    if let Some(Entry { current, .. }) = log.last()?
+        && !current.xxh3.is_empty()
+        && has_same_files(&source, &log.files(&current.id))?
     {
-        return Ok(last.current);
+        return Ok(current);
     }
     if log.store.local_dir().is_none() {
         log.store.check_conditional_writes()?;
     }
     let id = format!("{:016x}", nonce());
     let files = log.files(&id);
-    if let Err(error) = copy_model(&source, &files).and_then(|()| SavedModel::open(files.location(), models))
-    {
-        let _ = files.delete_all(""); // No record refers to the copy, so a leftover is harmless.
-        return Err(error);
-    }
+    let copied = copy_model(&source, &files).and_then(|()| SavedModel::open(files.location(), models));
+    // No record refers to the copy, so a leftover is harmless.
+    let Card { model, xxh3, .. } = copied.inspect_err(|_| drop(files.delete_all("")))?.0.card;
+    let xxh3 = xxh3.unwrap_or_default();
     log.append(false, |_, current, version| {
         let (model, source, xxh3, id) = (model.clone(), origin.clone(), xxh3.clone(), id.clone());
         Ok(Version { version, model, source, xxh3, id, replaces: current.map(|current| current.version) })
@@ -212,7 +214,27 @@ fn copy_model(source: &Path, target: &Store) -> Result<()> {
             target.upload_file(name, &download.path().join(name))?;
         }
     }
-    run.get(RUN_METADATA)?.map_or(Ok(()), |metadata| target.put(RUN_METADATA, &metadata))
+    COMPANIONS
+        .iter()
+        .try_for_each(|name| run.get(name)?.map_or(Ok(()), |contents| target.put(name, &contents)))
+}
+
+/// Returns whether `version` is a copy of the model at `source`. Its card must have the checksum of the tables.
+fn has_same_files(source: &Path, version: &Store) -> Result<bool> {
+    let run = RunReader::open(source)?;
+    for name in [CARD, NAMES].into_iter().chain(COMPANIONS) {
+        let contents = if name == NAMES { run.files(CARD)?.get(name)? } else { run.get(name)? };
+        if contents != version.get(name)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether `parent` was taken from `registry`, whichever version is current now.
+pub fn has_parent(registry: &Path, parent: &ParentId) -> bool {
+    absolute(registry)
+        .is_ok_and(|registry| Path::new(&parent.location).starts_with(Path::new(&registry).join(VERSIONS)))
 }
 
 /// Restores the version that the current one replaced, and returns it. `models` lists the known models.

@@ -226,6 +226,14 @@ impl SavedModel {
         }
     }
 
+    /// Returns the contents of the file `name` in the directory that [`SavedModel::read_beside`] selects, if it exists.
+    ///
+    /// # Errors
+    /// Returns the errors of [`SavedModel::read_beside`].
+    pub fn file_beside(&self, location: &Path, name: &str) -> Result<Option<Vec<u8>>> {
+        self.read_beside(location, |directory| RunReader::open(directory)?.get(name))
+    }
+
     /// Loads the selected tables from `file`. Tables that are not saved with the model are filled with zeros.
     pub(super) fn load_tables(
         &mut self,
