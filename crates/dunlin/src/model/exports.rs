@@ -4,7 +4,7 @@ mod shared;
 
 pub(crate) use shared::write_shared;
 
-use super::{DynAlgorithm, tables};
+use super::{DynAlgorithm, Model, tables};
 use crate::Result;
 use crate::algorithm::TableAccess;
 use crate::data::progress::{self, Pass};
@@ -30,6 +30,14 @@ const MAX_THREADS: usize = 16;
 pub(super) enum Tables<'a> {
     Memory(&'a Params),
     File(&'a TablesReader),
+}
+
+impl Model {
+    /// Returns the names of this model's exports in `out` that would remain if the files in `draft` were moved there.
+    pub fn outdated_exports(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
+        let is_outdated = |name: &&str| out.join(name).exists() && !draft.join(name).exists();
+        self.exports.iter().copied().filter(is_outdated).collect()
+    }
 }
 
 /// The name of a file, and text to append to it.

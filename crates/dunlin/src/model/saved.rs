@@ -287,10 +287,9 @@ impl SavedModel {
         )?;
         let _lock = lock_directory(out).map_err(io::cannot_write(out))?;
         let earlier = Card::read(out, models).ok();
-        let earlier =
-            models.iter().filter(|model| earlier.as_ref().is_some_and(|card| card.model == model.name));
-        for name in earlier.flat_map(|model| model.exports).filter(|name| !draft.path().join(name).exists()) {
-            let _ = std::fs::remove_file(out.join(name)); // Exports are optional, so it may not exist.
+        let earlier = earlier.and_then(|card| models.iter().find(|model| model.name == card.model));
+        for name in earlier.iter().flat_map(|model| model.outdated_exports(out, draft.path())) {
+            std::fs::remove_file(out.join(name)).map_err(io::cannot_write(out))?;
         }
         move_files(draft.path(), out, CARD).map(|()| checksums)
     }

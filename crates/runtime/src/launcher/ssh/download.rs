@@ -7,6 +7,7 @@ use super::host::RemoteHost;
 use super::shell::quote;
 use crate::run_dir::RECORD_DIR;
 use dunlin::checkpoint::run_metadata::RunMetadata;
+use dunlin::evaluation::RunEvaluation;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::fs::sync_dir;
 use std::collections::BTreeSet;
@@ -104,11 +105,11 @@ impl StagingDir {
         let metadata =
             RunMetadata::read(&self.0, dunlin_models::MODELS)?.filter(|_| self.0.join("model.json").exists());
         let Some(RunMetadata { run, .. }) = metadata else { return Ok(()) };
-        let names = dunlin_models::find(&run.model)?.exports.iter().chain(&["evaluation.json"]);
-        let mut outdated = names.filter(|name| !self.0.join(name).exists()).map(|name| out.join(name));
-        outdated.try_for_each(|path| match fs::remove_file(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(Error::io(format!("cannot remove {}", path.display()))),
+        let mut outdated = dunlin_models::find(&run.model)?.outdated_exports(out, &self.0);
+        let has_evaluation = |dir: &Path| dir.join(RunEvaluation::FILE).exists();
+        outdated.extend((has_evaluation(out) && !has_evaluation(&self.0)).then_some(RunEvaluation::FILE));
+        outdated.iter().map(|name| out.join(name)).try_for_each(|path| {
+            fs::remove_file(&path).map_err(Error::io(format!("cannot remove {}", path.display())))
         })
     }
 
