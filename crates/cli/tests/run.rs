@@ -95,31 +95,48 @@ fn leader_failure_ends_the_run_with_elastic_off() {
     assert!(dir.path("there/checkpoints").is_dir());
 }
 
-/// The first host becomes unreachable with all of its files, so the others resume from the last downloaded
-/// checkpoint.
-#[test]
-fn surviving_hosts_resume_after_the_leader_host_fails() {
-    let dir = test_dir();
+/// Starts an endless run with `flags`, and calls `change` once a checkpoint has been downloaded. The first host then becomes
+/// unreachable with all of its files.
+fn lose_first_host(dir: &TestDir, flags: &str, change: impl FnOnce()) -> RunningProcess {
     let hosts = dir.text("hosts.txt").lines().rev().collect::<Vec<_>>().join("\n");
-    let hosts = hosts.replacen("localhost", "other@localhost", 1);
-    dir.write("hosts.txt", hosts);
-    let mut running = start_remote_with_timeouts(
-        &dir,
-        &format!("{ENDLESS_RUN} --checkpoint-epochs 1"),
-        "download_interval=0.5",
-    );
+    dir.write("hosts.txt", hosts.replacen("localhost", "other@localhost", 1));
+    let train = format!("{ENDLESS_RUN} --checkpoint-epochs 1{flags}");
+    let mut running = start_remote_with_timeouts(dir, &train, "download_interval=0.5");
     running.wait_for("a downloaded checkpoint", |_| dunlin::checkpoint::last(&dir.path("there")));
+    change();
     running.wait_for("the download to finish", |_| (!dir.path("there/.download.tmp").exists()).then_some(()));
     dir.write("down-other@localhost", "");
     // Kill the agent before rank 0, which it would restart, and the connection last.
     for pattern in ["{\"Run\"", " --rank 0 ", "ReadLog"] {
         let is_on_host = |line: &str| line.contains("/home-other@localhost/") && line.contains(pattern);
-        let _ = find_process(&dir, is_on_host).map(|pid| kill_process(pid, Signal::KILL)); // it may have exited
+        let _ = find_process(dir, is_on_host).map(|pid| kill_process(pid, Signal::KILL)); // it may have exited
     }
+    running
+}
+
+#[test]
+fn surviving_hosts_resume_after_the_leader_host_fails_even_if_the_parent_is_no_longer_current() {
+    let dir = test_dir();
+    let promote = |seed: u32| {
+        dir.run_line(&format!("train mf --train r.tsv --epochs 1 --seed {seed} --out v{seed}"))
+            .assert_exit(0);
+        dir.run_line(&format!("promote v{seed} registry")).assert_exit(0);
+    };
+    promote(1);
+    let mut running =
+        lose_first_host(&dir, &format!(" --from {}", dir.path("registry").display()), || promote(2));
     running.wait_for_stderr("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
     running.wait_for_stderr("hosts.txt 2 workers");
     running.signal(Signal::INT);
     running.wait().assert_exit(3).assert_error(&["interrupted"]);
+}
+
+#[test]
+fn surviving_hosts_do_not_resume_with_changed_test_data() {
+    let dir = test_dir();
+    dir.write("test.tsv", "u1\ti1\t3\n");
+    let running = lose_first_host(&dir, " --test test.tsv", || _ = dir.write("test.tsv", "u2\ti2\t1\n"));
+    running.wait().assert_exit(4).assert_error(&["the local input files have changed"]);
 }
 
 /// Returns the process ID of `rank` on the hosts of `dir`.

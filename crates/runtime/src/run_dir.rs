@@ -27,6 +27,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const TRIALS: &str = "trials.jsonl";
 /// The directory with the record of a job on remote hosts, whose download will replace the run.
 pub(crate) const RECORD_DIR: &str = ".dunlin-job";
+/// The name of that record.
+pub(crate) const RECORD_FILE: &str = "job.json";
 const EVENTS: &str = "events.jsonl";
 const METADATA: &str = "run.json";
 /// The main file of the model, which is installed last.
@@ -220,8 +222,7 @@ impl RunDir {
         evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
         // A local commit replaces only the files of the draft, whereas a bucket gives each model a directory.
         if let Some(dir) = self.writer.store().local_dir() {
-            let is_outdated = |name: &&&str| dir.join(name).exists() && !draft.dir().join(name).exists();
-            model.exports.iter().filter(is_outdated).try_for_each(|name| self.writer.remove(name))?;
+            model.outdated_exports(dir, draft.dir()).iter().try_for_each(|name| self.writer.remove(name))?;
         }
         draft.commit(&self.writer)
     }

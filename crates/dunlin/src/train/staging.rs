@@ -101,7 +101,8 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
 }
 
 /// Returns the location of a file, directory or pattern under `dir`. Paths that start from different directories, such as
-/// `data` and `../data`, are kept apart.
+/// `data` and `../data`, are kept apart. Mirroring absolute paths would not do: the name of the working directory could
+/// turn a path into a pattern, and a rank cannot change its working directory to avoid that.
 fn staged_location(dir: &Path, path: &Path) -> PathBuf {
     let parts = |path: &Path| -> Vec<OsString> {
         path.components()

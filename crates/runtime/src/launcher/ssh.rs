@@ -85,16 +85,23 @@ impl RemoteJob {
         self.arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(Path::new)
     }
 
-    /// Returns a checksum of the parent of `run`, and of the locations, sizes and modification times of its local inputs.
-    fn input_version(&self, run: &Run) -> Result<String> {
+    /// Returns this job with `--resume`.
+    fn resumed(&self) -> RemoteJob {
+        let mut job = RemoteJob { resume: true, ..self.clone() };
+        job.arguments.extend((!self.resume).then(|| "--resume".into()));
+        job
+    }
+
+    /// Returns a checksum of the parent of `run`, and of the locations, sizes and modification times of the run file and
+    /// the `data` files.
+    fn input_version(&self, run: &Run, data: &[PathBuf]) -> String {
         let version = |path: &Path| {
             let file = path.metadata().ok()?;
             Some((path.canonicalize().ok()?, file.len(), file.modified().ok()?))
         };
-        let data = dunlin::train::staging::files(run)?;
         let versions: Vec<_> =
             data.iter().map(PathBuf::as_path).chain(self.run_file()).map(version).collect();
-        Ok(checksum(agent::encode(&(versions, run.parent().map(|parent| parent.xxh3))).as_bytes()))
+        checksum(agent::encode(&(versions, run.parent().map(|parent| parent.xxh3))).as_bytes())
     }
 
     /// Returns whether `other` is the same command, apart from `--resume`.
@@ -248,8 +255,7 @@ impl RemoteCluster {
         log_line(&format!("dunlin: uploading {} to {machines}", describe_upload(&data, &self.options)?));
         let record = JobRecord {
             format: record::FORMAT,
-            directory: layout.working_directory,
-            input_version: job.input_version(&run)?,
+            input_version: job.input_version(&run, &data),
             job,
             deployment,
             agent,

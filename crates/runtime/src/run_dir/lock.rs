@@ -1,6 +1,6 @@
 //! The single writer of a run directory, and the checks that keep a run from overwriting other files.
 
-use super::{CARD, EVENTS, METADATA, RECORD_DIR, TRIALS};
+use super::{CARD, EVENTS, METADATA, RECORD_DIR, RECORD_FILE, TRIALS};
 use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
@@ -108,7 +108,7 @@ pub(super) fn acquire(
 
 /// Locks the event log of a local directory. Returns `None` if it is locked and `run` may depose its writer.
 fn lock(store: &Store, run: &Run, control: &RunControl) -> Result<Option<EventFile>> {
-    if store.location().join(RECORD_DIR).join("job.json").exists() {
+    if store.location().join(RECORD_DIR).join(RECORD_FILE).exists() {
         return Err(Error::Usage(format!(
             "{store}: a job on remote hosts uses this directory; end it with `dunlin job stop` and `dunlin job fetch`, or \
              abandon it by deleting {RECORD_DIR} there"

@@ -101,7 +101,9 @@ impl Job {
     /// Returns whether the job's command selects the files that were uploaded, and they have not changed since.
     pub(super) fn has_same_inputs(&self, resolve: Resolver<'_>) -> Result<bool> {
         let JobRecord { job, input_version, .. } = &self.record;
-        Ok(job.input_version(&resolve(&job.arguments)?)? == *input_version)
+        // With `--resume`, a run keeps its parent even if its registry has a newer version.
+        let run = resolve(&job.resumed().arguments)?;
+        Ok(job.input_version(&run, &dunlin::train::staging::files(&run)?) == *input_version)
     }
 
     /// Returns the run directory on the first host and its local copy.
@@ -195,10 +197,7 @@ impl Job {
             (false, true) => format!("the job {summary}; there was nothing to download"),
             (false, false) => format!("the job {summary}; its output is in {name}"),
         };
-        let status = match status.state {
-            AgentState::Exited(Some(code)) => u8::try_from(code).unwrap_or(1),
-            _ => RankFailure::GONE,
-        };
+        let status = status.state.exit_code().map_or(RankFailure::GONE, |code| code.try_into().unwrap_or(1));
         match status {
             0 | RankFailure::INTERRUPTED => Ok(text),
             _ => Err(dunlin::comm::Error::Failed { status, text }.into()),
@@ -251,12 +250,12 @@ impl Job {
         self.lock()?;
         self.hosts[0].status(false)?; // an unreachable host may have the finished model, so do not fail over
         // The recorded paths are useless if the directories have moved.
-        let recorded_out = self.record.job.out.as_ref().map(|out| self.record.directory.join(out));
+        let directory = &self.record.agent.origin.working_directory;
+        let recorded_out = self.record.job.out.as_ref().map(|out| directory.join(out));
         let is_same =
             |out: &PathBuf| recorded_out.and_then(|path| path.canonicalize().ok()) == out.canonicalize().ok();
         let is_in_place = self.out.as_ref().is_none_or(is_same);
-        self.record.job.is_elastic &=
-            std::env::set_current_dir(&self.record.directory).is_ok() && is_in_place;
+        self.record.job.is_elastic &= std::env::set_current_dir(directory).is_ok() && is_in_place;
         self.follow(resolve)
     }
 
@@ -326,7 +325,7 @@ impl Job {
         let checkpoint = self
             .last_checkpoint()
             .map_or("the latest checkpoint".into(), |name| format!("checkpoint {name}"));
-        let JobRecord { mut job, deployment, .. } = self.record;
+        let JobRecord { job, deployment, .. } = self.record;
         let options = deployment.options(self.ssh);
         let members: Vec<_> =
             deployment.members.into_iter().filter(|member| survivors.contains(&member.login)).collect();
@@ -341,10 +340,7 @@ impl Job {
         if !survivors.contains(login) {
             warn_about_remaining_files(&self.hosts[0]);
         }
-        if !std::mem::replace(&mut job.resume, true) {
-            job.arguments.push("--resume".into());
-        }
-        RemoteCluster { members, options }.start(job, resolve)
+        RemoteCluster { members, options }.start(job.resumed(), resolve)
     }
 }
 

@@ -6,7 +6,7 @@
 use super::RemoteJob;
 use super::agent::AgentConfig;
 use super::host::Deployment;
-use crate::run_dir::RECORD_DIR;
+use crate::run_dir::{RECORD_DIR, RECORD_FILE};
 use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use dunlin_os::fs::{lock, write_atomically};
@@ -22,10 +22,9 @@ pub(super) const FORMAT: u32 = 2;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct JobRecord {
     pub(super) format: u32,
-    /// The launcher's working directory, to which the paths in `job` are relative.
-    pub(super) directory: PathBuf,
     /// See [`RemoteJob::input_version`].
     pub(super) input_version: String,
+    /// The command, whose paths are relative to the working directory in the origin of `agent`.
     pub(super) job: RemoteJob,
     pub(super) deployment: Deployment,
     pub(super) agent: AgentConfig,
@@ -62,7 +61,7 @@ impl RecordDir {
     }
 
     fn file(&self) -> PathBuf {
-        self.path.join("job.json")
+        self.path.join(RECORD_FILE)
     }
 
     /// Returns the record, if there is one.

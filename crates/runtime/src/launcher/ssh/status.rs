@@ -41,6 +41,14 @@ impl AgentState {
         }
     }
 
+    /// Returns the exit code of the host's ranks, if its agent has seen them end.
+    pub(super) fn exit_code(self) -> Option<i32> {
+        match self {
+            AgentState::Exited(code) => code.or(Some(RankFailure::GONE.into())),
+            AgentState::Missing | AgentState::Running | AgentState::Killed => None,
+        }
+    }
+
     /// Returns the predicate of a sentence about the job.
     pub(super) fn describe(self) -> String {
         match self {
@@ -59,10 +67,7 @@ impl JobStatus {
     ) -> JobStatus {
         let describe = |(host, status): (&RemoteHost, Result<AgentStatus>)| {
             let (state, exit_code, message) = match status {
-                Ok(AgentStatus { state: state @ AgentState::Exited(code), last_message, .. }) => {
-                    (state.name(), code.or(Some(RankFailure::GONE.into())), last_message)
-                }
-                Ok(status) => (status.state.name(), None, status.last_message),
+                Ok(status) => (status.state.name(), status.state.exit_code(), status.last_message),
                 Err(error) => ("unreachable", None, Some(error.to_string())),
             };
             HostStatus { host: host.login.clone(), ranks: host.ranks.clone(), state, exit_code, message }
