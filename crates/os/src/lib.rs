@@ -4,6 +4,7 @@
 //! Dunlin supports Linux and macOS. Most differences between the two are confined to this crate.
 
 pub mod fs;
+pub mod group_signals;
 pub mod memory;
 pub mod process;
 pub mod sync;

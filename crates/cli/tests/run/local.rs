@@ -1,6 +1,6 @@
 //! Tests of the restart and stop policies of the local and spot launchers.
 
-use crate::common::{TIMEOUTS_VARIABLE, TestDir};
+use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir};
 use rustix::process::Signal;
 
 /// Returns a script in which the process that meets `condition` exits once with code 4, and all others wait
@@ -65,6 +65,22 @@ fn children_save_when_the_terminal_closes() {
     running.signal_group(Signal::HUP);
     running.wait().assert_exit(3);
     assert!(dir.path("saved").exists());
+}
+
+#[test]
+fn ranks_get_each_interrupt_once() {
+    let dir = TestDir::new();
+    let script = "trap 'echo interrupted >&2' INT; trap 'exit 3' TERM; echo ready >&2; while true; do sleep 0.01; done";
+    let mut running = dir.start(&["run", "-n", "1", "--", "sh", "-c", script]);
+    running.wait_for_stderr("ready");
+    let count = |running: &RunningProcess| running.stderr().matches("interrupted").count();
+    for (earlier, send) in [RunningProcess::signal, RunningProcess::signal_group].into_iter().enumerate() {
+        send(&running, Signal::INT);
+        running.wait_for("the interrupt", |running| (count(running) > earlier).then_some(()));
+    }
+    running.signal(Signal::TERM);
+    let output = running.wait().assert_exit(3);
+    assert_eq!(output.err.matches("interrupted").count(), 2, "{output}");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::timeouts::Timeouts;
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
 use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
+use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -75,10 +76,35 @@ struct Attempt<'a> {
 struct StopRequests {
     signals: StopSignals,
     notices: Option<NoticeListener>,
+    /// Without a probe, `SIGINT` is assumed to reach the ranks directly.
+    probe: Option<GroupProbe>,
     was_terminated: bool,
+    was_interrupted: bool,
 }
 
 impl StopRequests {
+    fn listen(notice: Option<&NoticeSource>) -> Result<StopRequests> {
+        let notices = notice.map(NoticeListener::start).transpose()?;
+        let signals = StopSignals::install()?;
+        let probe = GroupProbe::start().ok();
+        Ok(StopRequests { signals, notices, probe, was_terminated: false, was_interrupted: false })
+    }
+
+    /// Returns whether a `SIGINT` has arrived that the ranks have not received, as they do from a terminal.
+    fn take_interrupt(&mut self) -> bool {
+        if !self.signals.interrupted.swap(false, Ordering::Relaxed) {
+            return false;
+        }
+        self.was_interrupted = true;
+        let must_forward = self.probe.as_mut().is_some_and(GroupProbe::is_group_unsignaled);
+        if !must_forward {
+            // The group's signal may have followed one to this process alone, and must not count again.
+            self.signals.interrupted.store(false, Ordering::Relaxed);
+            self.probe = GroupProbe::start().ok();
+        }
+        must_forward
+    }
+
     /// Returns whether a request has arrived that the ranks must receive as `SIGTERM`.
     fn take_termination(&mut self) -> bool {
         let mut is_new = self.signals.terminated.swap(false, Ordering::Relaxed);
@@ -95,7 +121,8 @@ impl StopRequests {
 
     fn is_stopping(&self) -> bool {
         let StopSignals { terminated, interrupted } = &self.signals;
-        self.was_terminated || terminated.load(Ordering::Relaxed) || interrupted.load(Ordering::Relaxed)
+        let is_pending = terminated.load(Ordering::Relaxed) || interrupted.load(Ordering::Relaxed);
+        is_pending || self.was_terminated || self.was_interrupted
     }
 }
 
@@ -126,8 +153,7 @@ impl LocalLauncher {
     /// Returns [`Error::Usage`] if an option is invalid, and [`Error::Io`] if a process cannot be started.
     pub fn run(&self) -> Result<i32> {
         self.validate()?;
-        let notices = self.notice.as_ref().map(NoticeListener::start).transpose()?;
-        let mut requests = StopRequests { signals: StopSignals::install()?, notices, was_terminated: false };
+        let mut requests = StopRequests::listen(self.notice.as_ref())?;
         let run_id = self.run_id.clone().unwrap_or_else(|| match self.nodes {
             1 => format!("{:.0}-{}", unix_time(), std::process::id()),
             _ => "none".into(),
@@ -165,6 +191,9 @@ impl LocalLauncher {
             sleep(Duration::from_millis(10));
             if requests.take_termination() {
                 ranks.signal_all(Signal::TERM);
+            }
+            if requests.take_interrupt() {
+                ranks.signal_all(Signal::INT);
             }
             while let Some(Exit { slot: rank, status, .. }) =
                 ranks.next_exit(now).map_err(Error::io("cannot wait for a rank"))?
@@ -210,25 +239,21 @@ impl LocalLauncher {
                     log("the other ranks continue");
                 }
             }
-            if finished_at.is_none() {
-                continue;
-            }
-            // The leader is spared, because it may still have to save the result.
-            let spared = leader.rank();
             let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace);
-            for rank in local_ranks.clone().filter(|rank| Some(*rank) != spared) {
+            let Some(finished_at) = finished_at else { continue };
+            // The leader is spared, because it may still have to save the result.
+            for rank in ranks.active_slots() {
                 // A suspended rank would never exit.
                 let is_stuck =
                     is_overdue && self.tolerates_failures() && ranks.process(rank).is_some_and(is_suspended);
-                if is_stuck && late_ranks.insert(rank) {
+                if is_stuck && leader.rank() != Some(rank) && late_ranks.insert(rank) {
                     log_line(&format!(
                         "dunlin: rank {rank} is suspended, and other ranks have finished; killing it"
                     ));
                     ranks.kill_at(rank, now);
                 }
-                if late_ranks.contains(&rank)
-                    && finished_at.is_some_and(|finished_at| now.since(finished_at) > REPLACEMENT_GRACE)
-                {
+                let is_too_late = late_ranks.contains(&rank) && now.since(finished_at) > REPLACEMENT_GRACE;
+                if is_too_late && leader.rank() != Some(rank) {
                     ranks.stop(rank, now + exit_grace);
                 }
             }

@@ -25,7 +25,7 @@ pub(super) const RESTART_POLICY: RestartPolicy = RestartPolicy::new(20).with_sta
 pub(super) struct StopSignals {
     /// Set by `SIGTERM`, `SIGHUP` and `SIGUSR1`, which the launcher must forward.
     pub(super) terminated: Arc<AtomicBool>,
-    /// Set by Ctrl-C, which the terminal also sends to the children.
+    /// Set by `SIGINT`. A terminal sends that of Ctrl-C to the children too.
     pub(super) interrupted: Arc<AtomicBool>,
 }
 
