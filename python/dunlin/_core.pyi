@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 MAX_BLOCKS: int
+RECOMMENDER_FILES: list[str]
 VERSION: str
 
 Float32s = NDArray[np.float32]

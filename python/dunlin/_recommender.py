@@ -18,13 +18,13 @@ from ._id_storage import decode_ids, encode_ids
 from ._ids import UNKNOWN, Ids, as_ids
 from ._messages import python_errors, translate, warn
 from ._paths import local_path, run_location
-from ._train import RECOMMENDER_FILES, Model, fit_ratings, from_core
+from ._train import Model, fit_ratings, from_core
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Self
 
-_SETTINGS_FILE, _ARRAYS_FILE = RECOMMENDER_FILES
+_SETTINGS_FILE, _ARRAYS_FILE = _core.RECOMMENDER_FILES
 #: The member of `_ARRAYS_FILE` with the checksums of its model. Earlier releases stored none.
 _CHECKSUMS = "model_checksums.json"
 _SETTINGS = (
@@ -295,7 +295,7 @@ class Recommender:
                 file.write(settings)
             with zipfile.ZipFile(os.path.join(draft, _ARRAYS_FILE), "a") as archive:
                 archive.writestr(_CHECKSUMS, json.dumps(self._model._core.save(path), sort_keys=True))
-            for name in RECOMMENDER_FILES:
+            for name in _core.RECOMMENDER_FILES:
                 os.replace(os.path.join(draft, name), os.path.join(path, name))
 
     def export_onnx(self, path: str | PathLike[str]) -> None:

@@ -43,9 +43,6 @@ def _data_kind(model: str) -> str:
     return {name: kind for name, _, kind in _core.models()}.get(model, "features")
 
 
-#: The files that `Recommender.save` adds to a model: its settings, and its IDs and seen items.
-RECOMMENDER_FILES = ("recommender.json", "recommender.npz")
-
 
 class Model:
     """A trained model, as returned by `train` and `load`."""
@@ -136,7 +133,7 @@ class Model:
         path = local_path(path, "path")
         previous = _stored_checksums(path)
         if not previous.items() <= self._core.save(path).items():
-            for name in RECOMMENDER_FILES:
+            for name in _core.RECOMMENDER_FILES:
                 with suppress(FileNotFoundError):
                     os.remove(os.path.join(path, name))
 

@@ -50,5 +50,7 @@ mod _core {
     #[pymodule_export]
     const MAX_BLOCKS: usize = crate::options::MAX_BLOCKS;
     #[pymodule_export]
+    const RECOMMENDER_FILES: [&str; 2] = dunlin::model::registry::RECOMMENDER_FILES;
+    #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
 }

@@ -26,8 +26,10 @@ const VERSIONS: &str = "versions";
 const PROMOTIONS: &str = "promotions";
 /// The run's configuration. It is copied too, because a recommender finds its training data there.
 pub(super) const RUN_METADATA: &str = "run.json";
-/// The files that describe a model besides its own. Python's `Recommender.save` writes the last two.
-const COMPANIONS: [&str; 3] = [RUN_METADATA, "recommender.json", "recommender.npz"];
+/// The files with the settings and the arrays that Python's `Recommender` saves beside its model.
+pub const RECOMMENDER_FILES: [&str; 2] = ["recommender.json", "recommender.npz"];
+/// The files that describe a model besides its own.
+const COMPANIONS: [&str; 3] = [RUN_METADATA, RECOMMENDER_FILES[0], RECOMMENDER_FILES[1]];
 /// The current format version of an [`Entry`].
 const FORMAT: u32 = 1;
 /// The maximum number of times that a command loses the race for the next record.
