@@ -59,9 +59,7 @@ def _without_duplicates(objects: list[Any]) -> Iterator[Any]:
 
 
 def _exchange(job: Job, obj: Any) -> dict[int, bytes]:
-    operation = "a step of torch.distributed.checkpoint"
-    job.reject_nested(operation)
-    headers = job.run(operation, list, lambda: pickle.dumps(obj))
+    headers = job.run_for_script("a step of torch.distributed.checkpoint", list, lambda: pickle.dumps(obj))
     return {header["rank"]: header["payload"] for header in headers}
 
 

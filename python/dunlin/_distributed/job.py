@@ -144,13 +144,20 @@ class Job:
         with self._lock:
             return self.is_communicating
 
-    def reject_nested(self, operation: str) -> None:
-        """Raise if an `operation` of the script would mix its messages with those of a running collective."""
+    def run_for_script(
+        self,
+        operation: str,
+        collectives: Callable[[list[Header]], T],
+        payload: Callable[[], bytes] = bytes,
+        **fields: Any,
+    ) -> T:
+        """Call `run` for an `operation` of the script, which unlike Dunlin's own must not be nested in another."""
         if self.is_in_collective:
             raise RuntimeError(
                 f"dunlin: a signal handler has started {operation} during another collective; set a flag in the "
                 "handler, and communicate between two steps"
             )
+        return self.run(operation, collectives, payload, **fields)
 
     @contextmanager
     def communicating(self) -> Iterator[None]:

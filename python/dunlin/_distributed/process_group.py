@@ -84,11 +84,10 @@ class ElasticProcessGroup(ProcessGroup):
         payload: Callable[[], bytes] = bytes,
         **fields: Any,
     ) -> T:
-        """Call `Job.run`. All groups share one connection, so the operation must name its group."""
+        """Call `Job.run_for_script`. All groups share one connection, so the operation must name its group."""
         suffix = f" in process group {self._number}" if self._number else ""
-        self._job.reject_nested(operation)
         with self._job.waiting_at_least(self.timeout):
-            return self._job.run(operation + suffix, collectives, payload, **fields)
+            return self._job.run_for_script(operation + suffix, collectives, payload, **fields)
 
     # PyTorch would store the name and the description in a native backend, which this group does not have.
     def setGroupName(self, name: str) -> None:
