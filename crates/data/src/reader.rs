@@ -252,7 +252,7 @@ impl<'a> Reader<'a> {
                 files.check_tables(group)?;
                 let encodings = (self.options.encoding.as_deref(), self.training_encoding());
                 let loaded = self.parse_splits(&mut Splits::open(files, group, encodings)?)?;
-                Ok(loaded.with_file_count(files.file_count() + files.empty_files.len()))
+                Ok(loaded.with_file_count(files.listed_file_count()))
             }
         }
     }
@@ -277,7 +277,7 @@ impl<'a> Reader<'a> {
         loaded.notes.understood.remarks.extend(obsolete_rows);
         self.warn_about_paths(&mut loaded, splits);
         self.check_has_labels(&loaded, splits)?;
-        Ok(loaded.with_file_count(files.file_count() + files.empty_files.len()))
+        Ok(loaded.with_file_count(files.listed_file_count()))
     }
 
     /// Returns whether the input is training data, as opposed to data for evaluation or prediction.

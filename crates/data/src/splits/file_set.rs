@@ -430,7 +430,12 @@ impl FileSet {
         group.compute_on(self.first_rank_with(&self.files[0]), || inspect(&self.files[0].name))
     }
 
-    /// Returns the number of files.
+    /// Returns the number of files that the source selects, including the empty ones.
+    pub(crate) fn listed_file_count(&self) -> usize {
+        self.files.len() + self.empty_files.len()
+    }
+
+    /// Returns the number of files to read.
     pub(crate) fn file_count(&self) -> usize {
         self.files.len()
     }
