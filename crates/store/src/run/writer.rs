@@ -103,14 +103,14 @@ impl RunWriter {
         Ok(RunWriter::new(store, series, Takeover { term, node: takeover.node }, (log, published)))
     }
 
-    /// Works like [`RunWriter::take_over`], but returns `None` if the run is in a bucket and has changed since `view` was
-    /// opened.
+    /// Works like [`RunWriter::take_over`], but returns `None` if the run has changed since `view` was opened. It also does so
+    /// for a local directory, whose changes a view cannot detect.
     ///
     /// # Errors
     /// Returns the errors of [`RunWriter::take_over`].
     pub fn take_over_if_unchanged(view: &RunReader, series: Series) -> Result<Option<RunWriter>> {
         let store = view.store();
-        let Some(term) = view.next_position else { return RunWriter::take_over(store, series).map(Some) };
+        let Some(term) = view.next_position else { return Ok(None) };
         let (mut log, node, published) = (RunLog::in_store(store), unique_node(), view.published.clone());
         let has_won = log.take_over_at(term, &node, &published)?;
         Ok(has_won.then(|| RunWriter::new(store, series, Takeover { term, node }, (log, published))))
