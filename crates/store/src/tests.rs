@@ -209,6 +209,17 @@ fn an_upload_of_a_deleted_run_does_not_replace_the_files_of_the_next() {
 }
 
 #[test]
+fn a_commit_keeps_an_earlier_upload_that_is_still_in_progress() {
+    let (_mock, store) = bucket("s3");
+    let writer = RunWriter::take_over(&store, SERIES).unwrap();
+    let slow = writer.stage_files("model.json").unwrap();
+    slow.store().put("model.json", b"slow").unwrap();
+    writer.put("model.json", b"fast").unwrap();
+    writer.commit(slow).unwrap();
+    assert_eq!(RunReader::open(store.location()).unwrap().get("model.json").unwrap().unwrap(), b"slow");
+}
+
+#[test]
 fn an_outdated_view_cannot_take_over_but_still_finds_replaced_files() {
     let (_mock, store) = bucket("s3");
     let view = || RunReader::open(store.location()).unwrap();

@@ -9,17 +9,17 @@ use dunlin_error::{Error, Result};
 use dunlin_os::process::nonce;
 use dunlin_os::sync::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 /// The right to publish files in a run, until another leader takes over. Clones share it, and may be used on other
 /// threads.
-///
-/// Only one checkpoint, and one version of each file group, may be staged at a time.
 #[derive(Clone, Debug)]
 pub struct RunWriter {
     store: Store,
     series: Series,
     takeover: Takeover,
+    /// The sequence numbers of the [`Staged`] directories that still exist.
+    staged_sequences: Arc<Mutex<Vec<Weak<u64>>>>,
     next_sequence: Arc<AtomicU64>,
     state: Arc<Mutex<(RunLog, Published)>>,
 }
@@ -52,6 +52,8 @@ pub struct Staged {
     key: String,
     store: Store,
     workspace: Option<Workspace>,
+    /// Keeps the commits of other directories from deleting this one.
+    _sequence: Arc<u64>,
 }
 
 impl Staged {
@@ -120,7 +122,14 @@ impl RunWriter {
         // If a run is deleted, the next one at its URL repeats its terms, and a paused upload must not replace its objects.
         let first_sequence = if store.local_dir().is_some() { 0 } else { nonce() >> 24 };
         let (next_sequence, state) = (Arc::new(first_sequence.into()), Arc::new(Mutex::new(state)));
-        RunWriter { store: store.clone(), series, takeover, next_sequence, state }
+        RunWriter {
+            store: store.clone(),
+            series,
+            takeover,
+            staged_sequences: Arc::default(),
+            next_sequence,
+            state,
+        }
     }
 
     /// Returns the run's directory.
@@ -163,12 +172,18 @@ impl RunWriter {
     }
 
     fn stage(&self, name: &str, main: Option<String>) -> Result<Staged> {
-        let id = Id { name: name.into(), term: self.term(), sequence: self.next_sequence() };
+        let sequence = {
+            let (mut staged, sequence) = (lock(&self.staged_sequences), Arc::new(self.next_sequence()));
+            staged.retain(|other| other.strong_count() > 0);
+            staged.push(Arc::downgrade(&sequence));
+            sequence
+        };
+        let id = Id { name: name.into(), term: self.term(), sequence: *sequence };
         let directory = self.directory(main.is_none());
         let workspace = self.workspace(directory, id.sequence)?;
         let segments = [directory, workspace.as_ref().map_or("", Workspace::name), &id.to_string()];
         let key = segments.into_iter().filter(|segment| !segment.is_empty()).collect::<Vec<_>>().join("/");
-        let staged = Staged { store: self.store.join(&key), id, main, key, workspace };
+        let staged = Staged { store: self.store.join(&key), id, main, key, workspace, _sequence: sequence };
         if let Some(dir) = staged.store.local_dir() {
             std::fs::create_dir(dir).map_err(cannot("create", dir))?;
         }
@@ -184,6 +199,9 @@ impl RunWriter {
     /// may not have taken effect. Either way, the previous checkpoint is intact.
     pub fn commit(&self, mut staged: Staged) -> Result<()> {
         let (id, main) = (staged.id.clone(), staged.main.clone());
+        // These may be committed at any time, and would then be missing from `published`.
+        let pending: Vec<u64> =
+            lock(&self.staged_sequences).iter().filter_map(|other| Some(*other.upgrade()?)).collect();
         let published = self.publish(|published| match &main {
             Some(main) => drop(published.files.insert(main.clone(), id.clone())),
             None => {
@@ -194,7 +212,7 @@ impl RunWriter {
             }
         })?;
         let Some(workspace) = staged.workspace.take() else {
-            let _ = self.collect_garbage(&staged, &published); // The next commit tries again.
+            let _ = self.collect_garbage(&staged, &published, &pending); // The next commit tries again.
             return Ok(());
         };
         let installed = match &main {
@@ -277,9 +295,9 @@ impl RunWriter {
         Ok(published)
     }
 
-    /// Deletes the objects that the commit of `latest` superseded, and abandoned uploads. A successor can refer only to
+    /// Deletes the objects that the commit of `latest` superseded, and uploads that are not `pending`. A successor can refer only to
     /// what is `published` and to directories of its own term, so this is safe even after a takeover.
-    fn collect_garbage(&self, latest: &Staged, published: &Published) -> Result<()> {
+    fn collect_garbage(&self, latest: &Staged, published: &Published, pending: &[u64]) -> Result<()> {
         let is_checkpoint = latest.main.is_none();
         let directory = self.store.join(self.directory(is_checkpoint));
         let entries = directory.list("")?;
@@ -290,6 +308,7 @@ impl RunWriter {
             Some(id) => {
                 (id.term, id.sequence) < (latest.id.term, latest.id.sequence)
                     && (is_checkpoint || id.name == latest.id.name)
+                    && !(id.term == latest.id.term && pending.contains(&id.sequence))
                     && valid().all(|valid| *valid != id)
             }
             None => is_checkpoint && obsolete.contains(entry),
