@@ -4,11 +4,14 @@ mod shared;
 
 pub(crate) use shared::write_shared;
 
+use super::registry::RECOMMENDER_FILES;
+use super::saved::CARD;
 use super::{DynAlgorithm, Model, tables};
 use crate::Result;
 use crate::algorithm::TableAccess;
 use crate::data::progress::{self, Pass};
 use crate::data::{Names, OneHotNames, Shape};
+use crate::evaluation::RunEvaluation;
 use crate::table::io::{TablesReader, cannot_write};
 use crate::table::{Params, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
@@ -34,10 +37,24 @@ pub(super) enum Tables<'a> {
 
 impl Model {
     /// Returns the names of this model's exports in `out` that would remain if the files in `draft` were moved there.
-    pub fn outdated_exports(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
-        let is_outdated = |name: &&str| out.join(name).exists() && !draft.join(name).exists();
-        self.exports.iter().copied().filter(is_outdated).collect()
+    pub(super) fn outdated_exports(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
+        self.exports.iter().copied().filter(is_outdated(out, draft)).collect()
     }
+
+    /// Returns the names of the files in the run directory `out` that would describe an earlier model if the model in
+    /// `draft` were moved there.
+    pub fn outdated_run_files(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
+        let mut names = self.outdated_exports(out, draft);
+        let [earlier_card, card] = [out, draft].map(|directory| std::fs::read(directory.join(CARD)).ok());
+        let recommender_files = RECOMMENDER_FILES.into_iter().filter(|_| earlier_card != card);
+        names.extend(recommender_files.chain([RunEvaluation::FILE]).filter(is_outdated(out, draft)));
+        names
+    }
+}
+
+/// Returns a test for the names of the files that are in `out`, but not in `draft`.
+fn is_outdated(out: &Path, draft: &Path) -> impl Fn(&&str) -> bool {
+    move |name| out.join(name).exists() && !draft.join(name).exists()
 }
 
 /// The name of a file, and text to append to it.

@@ -7,7 +7,6 @@ use super::host::RemoteHost;
 use super::shell::quote;
 use crate::run_dir::RECORD_DIR;
 use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::evaluation::RunEvaluation;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::fs::sync_dir;
 use std::collections::BTreeSet;
@@ -105,9 +104,7 @@ impl StagingDir {
         let metadata =
             RunMetadata::read(&self.0, dunlin_models::MODELS)?.filter(|_| self.0.join("model.json").exists());
         let Some(RunMetadata { run, .. }) = metadata else { return Ok(()) };
-        let mut outdated = dunlin_models::find(&run.model)?.outdated_exports(out, &self.0);
-        let has_evaluation = |dir: &Path| dir.join(RunEvaluation::FILE).exists();
-        outdated.extend((has_evaluation(out) && !has_evaluation(&self.0)).then_some(RunEvaluation::FILE));
+        let outdated = dunlin_models::find(&run.model)?.outdated_run_files(out, &self.0);
         outdated.iter().map(|name| out.join(name)).try_for_each(|path| {
             fs::remove_file(&path).map_err(Error::io(format!("cannot remove {}", path.display())))
         })
