@@ -486,6 +486,16 @@ fn resume_without_a_checkpoint_starts_from_scratch() {
 }
 
 #[test]
+fn a_short_run_that_starts_with_resume_can_be_repeated_and_extended() {
+    let dir = TestDir::new();
+    for epochs in [2, 2, 3] {
+        dir.run_line(&format!("{MF} --epochs {epochs} --out o --resume")).assert_exit(0);
+    }
+    dir.run_line(&format!("{MF} --epochs 3 --out whole")).assert_exit(0);
+    assert!(dir.model("o") == dir.model("whole"));
+}
+
+#[test]
 fn finished_run_without_a_checkpoint_is_not_restarted() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --epochs 2 --out o");

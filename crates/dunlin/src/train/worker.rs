@@ -514,12 +514,13 @@ impl<'a> Worker<'a> {
     }
 
     /// Returns false for a short run, unless the user has requested checkpoints. An earlier checkpoint must not remain the
-    /// latest either, because a resume would go back to it and replace the finished model.
+    /// latest either, because a resume would go back to it and replace the finished model. A command with `--resume` may
+    /// be repeated, as by a scheduler, and must then succeed.
     fn wants_final_checkpoint(&self) -> bool {
         let (policy, seconds) = (&self.state.run.checkpoint, self.state.position.seconds);
         let Position { epochs, clock, .. } = self.checkpointer.last_started();
-        let has_earlier = (epochs, clock) != (0, 0);
-        policy.is_explicit() || policy.seconds.is_some_and(|interval| has_earlier || seconds >= interval)
+        let may_resume = (epochs, clock) != (0, 0) || self.state.run.resume;
+        policy.is_explicit() || policy.seconds.is_some_and(|interval| may_resume || seconds >= interval)
     }
 
     /// Returns the exact evaluation of the final model. The latest one is reused unless it is an estimate. There is none

@@ -69,7 +69,8 @@ pub(super) fn acquire(
             if has_model && !has_checkpoint && !control.has_claimed(path) {
                 return Err(Error::Usage(format!(
                     "cannot resume: the run in {store} has finished and saved its model, but has no checkpoint. To train \
-                     further, choose another directory with --out and enable checkpoints with --checkpoint-epochs"
+                     further, choose another directory with --out. A run ends with a checkpoint if it starts with --resume or \
+                     --checkpoint-epochs"
                 )));
             }
         }
@@ -173,7 +174,7 @@ fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, fingerpri
     let (file_name, saved_fingerprint, previous) = (file_name.display(), &previous.data, &previous.run);
     if let Some((option, current, saved)) = run.first_difference(previous) {
         return Err(Error::Usage(format!(
-            "cannot resume: {option} of this run is {current}, but {file_name} has {saved}; use the same value, or \
+            "cannot resume: this run has {option} {current}, but {file_name} has {saved}; use the same value, or \
              choose another directory with --out"
         )));
     }
