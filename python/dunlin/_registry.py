@@ -7,19 +7,21 @@ from os import PathLike
 from typing import Any
 
 from . import _core
+from ._messages import warn
 from ._paths import run_location
+from ._recommender import Recommender
 from ._train import Model, saved_temporarily
 
 
-def promote(model: Model | str | PathLike[str], registry: str | PathLike[str]) -> dict[str, Any]:
+def promote(model: Model | Recommender | str | PathLike[str], registry: str | PathLike[str]) -> dict[str, Any]:
     """Copies a model into `registry` and makes it the current version, which `load(registry)` returns.
 
-    `model` is a `Model`, a run directory or the URL of a run. `registry` is a directory or an object store URL, and is
-    created if necessary. Returns the new version, as described in `versions`.
+    `model` is a `Model`, a `Recommender`, a run directory or the URL of a run. `registry` is a directory or an object
+    store URL, and is created if necessary. Returns the new version, as described in `versions`.
     """
     target = run_location(registry, "registry")
-    if not isinstance(model, Model):
-        return dict(json.loads(_core.promote(run_location(model, "model"), target)))
+    if not isinstance(model, Model | Recommender):
+        return dict(json.loads(_core.promote(run_location(model, "model"), target, warn)))
     with saved_temporarily(model) as directory:
         return promote(directory, target)
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Unpack
 
+    from ._recommender import Recommender
+
 #: A function that is called after each evaluation. A truthy return value stops training.
 Callback = Callable[[dict[str, Any]], object]
 
@@ -41,7 +43,6 @@ def models() -> dict[str, str]:
 def _data_kind(model: str) -> str:
     """Returns the kind of data that a model trains on, or `features` for an unknown model, which is rejected later."""
     return {name: kind for name, _, kind in _core.models()}.get(model, "features")
-
 
 
 class Model:
@@ -296,7 +297,7 @@ def _open_parent(parent: Model | str | PathLike[str] | None, cluster: Cluster | 
 
 
 @contextmanager
-def saved_temporarily(model: Model, scratch: str | None = None) -> Iterator[str]:
+def saved_temporarily(model: Model | Recommender, scratch: str | None = None) -> Iterator[str]:
     """Yields a temporary directory that holds `model`, below `scratch` or else in the system's default location."""
     import tempfile  # Imported lazily, because it is slow to import and rarely needed.
 

@@ -132,11 +132,20 @@ def test_saving_another_model_removes_the_earlier_exports(recommender, tmp_path)
 
 
 def test_a_promoted_recommender_keeps_its_seen_items_and_settings(recommender, tmp_path):
-    recommender.save(tmp_path / "saved")
-    dunlin.promote(tmp_path / "saved", tmp_path / "live")
+    assert dunlin.promote(recommender, tmp_path / "live")["version"] == 1
+    assert dunlin.promote(dunlin.load(tmp_path / "live"), tmp_path / "live")["version"] == 1
     loaded = dunlin.Recommender.load(tmp_path / "live")
     assert loaded.epochs == recommender.epochs
     np.testing.assert_array_equal(loaded.recommend(3)[0], recommender.recommend(3)[0])
+
+
+def test_a_resumed_run_drops_the_recommender_files_of_its_earlier_model(tmp_path):
+    (tmp_path / "r.csv").write_text("user,item,rating\na,x,5\na,y,1\nb,x,4\n")
+    options = {"train": tmp_path / "r.csv", "out": tmp_path / "run", "resume": True}
+    dunlin.train("mf", epochs=1, **options)
+    dunlin.Recommender.load(tmp_path / "run").save(tmp_path / "run")
+    resumed = dunlin.train("mf", epochs=3, **options)
+    assert dunlin.Recommender.load(tmp_path / "run").predict(["b"], ["y"]) == resumed.predict((["b"], ["y"]))
 
 
 def test_lists_of_the_wrong_length_are_rejected(recommender):

@@ -381,7 +381,9 @@ fn models_are_promoted_and_rolled_back() {
     let before = files(&dir.path("live"));
     dunlin(&dir, "train mf --train new.tsv --out live --quiet")
         .assert_rejected(&["this is a model registry"]);
-    dunlin(&dir, "ui live").assert_rejected(&["is a model registry"]);
+    for command in ["ui live", "show live"] {
+        dunlin(&dir, command).assert_rejected(&["is a model registry"]);
+    }
     dunlin(&dir, "promote live new").assert_rejected(&["contains a run"]);
     dir.write("new/model.safetensors", &dir.model("new")[..100]);
     dunlin(&dir, "promote new live").assert_error(&["model.safetensors"]);
@@ -420,6 +422,36 @@ fn a_model_with_the_same_weights_and_other_ids_is_a_new_version() {
         assert_contains(&dunlin(&dir, "recommend live b").assert_exit(0).out, &format!("{prefix}2"));
         dir.remove_dir("run");
     }
+}
+
+#[test]
+fn a_rollback_skips_repeated_promotions_of_one_model() {
+    let dir = with_ratings();
+    dunlin(&dir, "train mf --train new.tsv --epochs 1 --set rank=1000 --out new --quiet").assert_exit(0);
+    dunlin(&dir, "promote old live").assert_exit(0);
+    let concurrent = [(); 4].map(|()| dir.start_line("promote new live --json"));
+    let versions = concurrent.map(|process| process.wait().assert_exit(0).json());
+    assert!(versions.iter().all(|version| version["version"] == 2), "{versions:?}");
+    assert_eq!(std::fs::read_dir(dir.path("live/versions")).unwrap().count(), 2);
+
+    // Promoting it again repairs a damaged copy.
+    dir.write(&format!("live/versions/{}/model.safetensors", versions[0]["id"].as_str().unwrap()), "");
+    dunlin(&dir, "promote new live").assert_exit(0);
+    assert_eq!(predictions(&dir, "live", "test.tsv"), predictions(&dir, "new", "test.tsv"));
+    assert_eq!(dunlin(&dir, "rollback live --json").assert_exit(0).json()["version"], 1);
+}
+
+#[test]
+fn using_the_model_of_an_unfinished_resume_gives_a_warning() {
+    let dir = with_ratings();
+    dunlin(&dir, "train mf --train new.tsv --epochs 1 --checkpoint-epochs 1 --out new --quiet")
+        .assert_exit(0);
+    let mut resumed = dir.start_line("train --resume --out new --epochs 1000000");
+    resumed.wait_for_stderr("epoch    3 ");
+    for command in ["promote new live", "export new --onnx"] {
+        assert_contains(&dunlin(&dir, command).assert_exit(0).err, "date from epoch 1");
+    }
+    assert!(!dunlin(&dir, "promote old live").assert_exit(0).err.contains("warning"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use dunlin::model::{Parent, ParentCard, SavedModel, registry};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
+use dunlin_report::RunState;
 use pyo3::prelude::*;
 use serde_json::json;
 use std::collections::HashMap;
@@ -85,7 +86,10 @@ impl ParentModel {
 
 /// Makes the model at `source` the current version of the registry `target`, and returns that version as JSON.
 #[pyfunction]
-pub(crate) fn promote(py: Python, source: PathBuf, target: PathBuf) -> PyResult<String> {
+pub(crate) fn promote(py: Python, source: PathBuf, target: PathBuf, warn: &Bound<PyAny>) -> PyResult<String> {
+    if let Some(warning) = py.detach(|| RunState::read(&source).ok()?.outdated_model_warning()) {
+        warn.call1((format!("{}: {warning}", source.display()),))?;
+    }
     Ok(json!(py.detach(|| registry::promote(&source, &target, MODELS)).map_err(to_py_err)?).to_string())
 }
 

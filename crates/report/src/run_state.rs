@@ -434,11 +434,16 @@ impl RunState {
         warnings.extend(self.snapshots.iter().find(|snapshot| snapshot.is_known_invalid()).map(|snapshot| {
             format!("{EVENTS}: skipped invalid worker timings, starting at epoch {}", snapshot.at.epochs)
         }));
-        let outdated = self.saved_epochs.filter(|_| !matches!(self.status, Status::Ended(_)));
-        warnings.extend(outdated.map(|epochs| {
-            format!("the saved model and its evaluation date from epoch {epochs}, because the resumed run has not saved its own")
-        }));
+        warnings.extend(self.outdated_model_warning());
         warnings
+    }
+
+    /// Returns a warning if the saved model is older than the metrics, because a resumed run is active or has failed.
+    pub fn outdated_model_warning(&self) -> Option<String> {
+        let epochs = self.saved_epochs.filter(|_| !matches!(self.status, Status::Ended(_)))?;
+        Some(format!(
+            "the saved model and its evaluation date from epoch {epochs}, because the resumed run has not saved its own"
+        ))
     }
 }
 

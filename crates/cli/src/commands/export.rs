@@ -1,5 +1,6 @@
 //! `dunlin export`: converts a trained model to a format that other programs run.
 
+use super::show::warn_about_outdated_model;
 use dunlin::Result;
 use dunlin::data::check_overwrite;
 use dunlin::model::SavedModel;
@@ -22,6 +23,7 @@ pub(crate) struct Export {
 impl Export {
     pub(crate) fn run(self) -> Result<()> {
         check_overwrite("--output", &self.output, || stored_inputs(&self.run))?;
+        warn_about_outdated_model(&self.run);
         dunlin_onnx::export(&SavedModel::load(&self.run, dunlin_models::MODELS)?, &self.output)?;
         log_line(&format!("dunlin: wrote {}", self.output.display()));
         Ok(())

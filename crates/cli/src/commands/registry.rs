@@ -1,5 +1,6 @@
 //! `dunlin promote`, `dunlin rollback` and `dunlin versions`: manage the current model of a registry.
 
+use super::show::warn_about_outdated_model;
 use dunlin::Result;
 use dunlin::model::registry::{self, Version};
 use dunlin_models::MODELS;
@@ -28,6 +29,7 @@ pub(crate) struct RegistryArgs {
 
 impl Promote {
     pub(crate) fn run(self) -> Result<()> {
+        warn_about_outdated_model(&self.run);
         self.target.print_current(&registry::promote(&self.run, &self.target.registry, MODELS)?)
     }
 }

@@ -1,8 +1,10 @@
 //! `dunlin show`: summarizes a running or finished run.
 
+use super::ui::check_directories;
 use dunlin::Result;
 use dunlin::table::io::cannot_write;
 use dunlin_os::fs::OutputFile;
+use dunlin_report::RunState;
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::dashboard::read_report;
 use dunlin_runtime::output_paths;
@@ -27,6 +29,7 @@ pub(crate) struct Show {
 
 impl Show {
     pub(crate) fn run(self) -> Result<()> {
+        check_directories(std::slice::from_ref(&self.run))?;
         let report = read_report(&self.run)?;
         if let Some(error) = report.ledger_error() {
             log_line(&format!("the ledger is omitted: {error}"));
@@ -44,6 +47,14 @@ impl Show {
             save_html(&file, &report.to_html(&self.run.display().to_string()), self.json)?;
         }
         Ok(())
+    }
+}
+
+/// Warns if the model in the run directory `run` is older than the metrics that `show` reports.
+pub(super) fn warn_about_outdated_model(run: &Path) {
+    // A model may have no event log.
+    if let Some(warning) = RunState::read(run).ok().and_then(|state| state.outdated_model_warning()) {
+        log_line(&format!("dunlin: warning: {}: {warning}", run.display()));
     }
 }
 

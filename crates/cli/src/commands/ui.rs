@@ -71,7 +71,8 @@ pub(crate) fn bind_on_loopback(runs: &[PathBuf], port: Option<u16>) -> Result<Da
     Ok(dashboard)
 }
 
-fn check_directories(runs: &[PathBuf]) -> Result<()> {
+/// Rejects files and registries in place of `runs`.
+pub(super) fn check_directories(runs: &[PathBuf]) -> Result<()> {
     for run in runs {
         let kind = match run.is_file() {
             true => "a file",

@@ -112,7 +112,24 @@ impl Log {
         self.store.join(VERSIONS).join(id)
     }
 
-    /// Appends the version that `next` derives from the current one and the new position.
+    /// Returns whether `version` was copied from the model at `source`, or from one with further companion files.
+    fn is_copy(&self, version: &Version, source: &Path) -> Result<bool> {
+        let (run, copy) = (RunReader::open(source)?, self.files(&version.id));
+        for name in [CARD, NAMES].into_iter().chain(COMPANIONS) {
+            let contents = if name == NAMES { run.files(CARD)?.get(name)? } else { run.get(name)? };
+            if contents.is_some() && contents != copy.get(name)? {
+                return Ok(false);
+            }
+        }
+        Ok(!version.xxh3.is_empty()) // Otherwise the cards say nothing about the tables.
+    }
+
+    /// Verifies the files of `version`.
+    fn verify(&self, version: &Version, models: &[Model]) -> Result<()> {
+        SavedModel::open(self.files(&version.id).location(), models).map(drop)
+    }
+
+    /// Appends the version that `next` derives from the current one and the new position, unless it is the current one.
     fn append(
         &mut self,
         is_rollback: bool,
@@ -120,8 +137,11 @@ impl Log {
     ) -> Result<Version> {
         let node = format!("process {} on {}, {:016x}", std::process::id(), host_name(), nonce());
         for _ in 0..MAX_ATTEMPTS {
-            let (last, position) = (self.last()?, self.records.next_position());
-            let current = next(self, last.map(|entry| entry.current), position)?;
+            let (last, position) = (self.last()?.map(|entry| entry.current), self.records.next_position());
+            let current = next(self, last.clone(), position)?;
+            if last.as_ref() == Some(&current) {
+                return Ok(current);
+            }
             let unix_seconds = dunlin_comm::time::unix_seconds();
             let entry = Entry { format: FORMAT, is_rollback, unix_seconds, current };
             if self.records.take_over_at(position, &node, &serde_json::json!(entry))? {
@@ -167,7 +187,7 @@ pub fn check_not_registry(out: &Path) -> Result<()> {
 }
 
 /// Copies the model at `source` into `registry`, which is created if necessary, and makes it the current version.
-/// Promoting the same files again changes nothing. `models` lists the known models.
+/// Promoting the same files again changes nothing, unless their copy is damaged. `models` lists the known models.
 ///
 /// # Errors
 /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if `registry` is a run directory. After an error of
@@ -184,8 +204,8 @@ pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Versi
         )));
     }
     if let Some(Entry { current, .. }) = log.last()?
-        && !current.xxh3.is_empty()
-        && has_same_files(&source, &log.files(&current.id))?
+        && log.is_copy(&current, &source)?
+        && log.verify(&current, models).is_ok()
     {
         return Ok(current);
     }
@@ -198,10 +218,21 @@ pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Versi
     // No record refers to the copy, so a leftover is harmless.
     let Card { model, xxh3, .. } = copied.inspect_err(|_| drop(files.delete_all("")))?.0.card;
     let xxh3 = xxh3.unwrap_or_default();
-    log.append(false, |_, current, version| {
+    let promoted = log.append(false, |log, current, version| {
+        let replaces = match current {
+            Some(current) if log.is_copy(&current, files.location())? => match log.verify(&current, models) {
+                Ok(()) => return Ok(current), // A concurrent command has promoted the same model.
+                Err(_) => current.replaces,   // A rollback must skip the damaged copy.
+            },
+            current => current.map(|current| current.version),
+        };
         let (model, source, xxh3, id) = (model.clone(), origin.clone(), xxh3.clone(), id.clone());
-        Ok(Version { version, model, source, xxh3, id, replaces: current.map(|current| current.version) })
-    })
+        Ok(Version { version, model, source, xxh3, id, replaces })
+    })?;
+    if promoted.id != id {
+        let _ = files.delete_all("");
+    }
+    Ok(promoted)
 }
 
 fn copy_model(source: &Path, target: &Store) -> Result<()> {
@@ -219,18 +250,6 @@ fn copy_model(source: &Path, target: &Store) -> Result<()> {
     COMPANIONS
         .iter()
         .try_for_each(|name| run.get(name)?.map_or(Ok(()), |contents| target.put(name, &contents)))
-}
-
-/// Returns whether `version` is a copy of the model at `source`. Its card must have the checksum of the tables.
-fn has_same_files(source: &Path, version: &Store) -> Result<bool> {
-    let run = RunReader::open(source)?;
-    for name in [CARD, NAMES].into_iter().chain(COMPANIONS) {
-        let contents = if name == NAMES { run.files(CARD)?.get(name)? } else { run.get(name)? };
-        if contents != version.get(name)? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Returns whether `parent` was taken from `registry`, whichever version is current now.
@@ -253,8 +272,7 @@ pub fn roll_back(registry: &Path, models: &[Model]) -> Result<Version> {
             ))
         })?;
         let previous = log.entry(replaced)?.current;
-        SavedModel::open(log.files(&previous.id).location(), models)?;
-        Ok(previous)
+        log.verify(&previous, models).map(|()| previous)
     })
 }
 

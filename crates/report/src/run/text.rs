@@ -7,6 +7,7 @@ use crate::format::{
 };
 use crate::run_state::{RunState, StartInfo, Status, format_date};
 use crate::svg::bins;
+use dunlin::run::PARENT_KEY;
 use dunlin::run::event::{Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::mean_and_variance;
 use dunlin::util::humanize::format_bytes;
@@ -113,7 +114,9 @@ pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
 fn configuration(start: &StartInfo) -> Vec<(String, String)> {
     let run = &start.run;
     let settings = run.settings.as_object().into_iter().flatten();
-    let settings: Vec<String> = settings.map(|(key, value)| format!("{key}={value}")).collect();
+    let settings: Vec<String> = settings
+        .map(|(key, value)| format!("{key}={}", if key == PARENT_KEY { &value["location"] } else { value }))
+        .collect();
     let test = run.test.as_ref().map(|test| format!(", tested on {test}")).unwrap_or_default();
     let held_out =
         run.validation.map(|fraction| format!(", fraction {fraction} held out")).unwrap_or_default();
