@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from . import _core, _tables
+from . import _core, _label_types, _tables
 from ._ids import UNKNOWN, Ids, as_ids  # Pickles of earlier releases refer to `dunlin._data.Ids`.
 from ._messages import Code, literal, warn
 from ._partitions import is_distributed
@@ -111,6 +111,7 @@ class Reader:
 
     def use_names_of(self, core: _core.Trained) -> None:
         """Adopts the names of a trained model."""
+        self.label_values = self.label_values or _label_types.restore(core.class_names(), core.label_type())
         self.use_names(
             core.row_names(),
             core.column_names(),
@@ -136,7 +137,7 @@ class Reader:
         flags = {**flags, **roles}
         if self.kind == "features":
             flags = self._add_table_defaults(columns, flags)
-        return (_table("train", columns, {}), None, None), flags
+        return (_table("train", columns, {}, _label_types.name_of(self.label_values)), None, None), flags
 
     def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.LabeledInput:
         """Converts data to evaluate on. Error messages and warnings refer to the data as `name`."""
@@ -362,9 +363,9 @@ def _split_labels_and_weights(data: Any) -> tuple[Any, Any, Any]:
     return data[0], data[1], data[2] if len(data) == 3 else None
 
 
-def _table(name: str, columns: list[Column], flags: _core.Flags) -> _core.Table:
+def _table(name: str, columns: list[Column], flags: _core.Flags, label_type: str | None = None) -> _core.Table:
     converted, has_strings = [column.to_core() for column in columns], [column.has_strings() for column in columns]
-    return {"name": name, "columns": converted, "has_strings": has_strings, "flags": flags}
+    return {"name": name, "columns": converted, "has_strings": has_strings, "label_type": label_type, "flags": flags}
 
 
 def _check_labels(labels: Column, table: list[Column] | None = None) -> None:

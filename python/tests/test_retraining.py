@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime
+import decimal
 import json
 import pickle
 from pathlib import Path
@@ -327,6 +329,24 @@ def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
         dunlin.train("softmax", (X[:, 1:], y), parent=dunlin.train("softmax", (X, y)))
     with pytest.raises(ValueError, match="only solver=nca"):
         dunlin.train("dml", (X, y), parent=dunlin.train("dml", (X, y), set={"solver": "closed"}))
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        [False, True],
+        ["False", "True"],
+        [datetime.date(2020, 1, 1), datetime.date(2021, 1, 1)],
+        [pd.Timestamp("2020-01-01"), pd.Timestamp("2020-01-01 12:30")],
+        [decimal.Decimal("0.5"), decimal.Decimal("1.5")],
+    ],
+)
+def test_classes_keep_their_type_in_a_registry_and_a_run_directory(labels, tmp_path):
+    table = pd.DataFrame({"x": [0.0, 9.0, 1.0, 8.0], "y": labels * 2})
+    model = dunlin.train("softmax", table, label="y", categorical=["y"], out=tmp_path / "run")
+    dunlin.promote(model, tmp_path / "live")
+    for each in model, dunlin.load(tmp_path / "live"), dunlin.load(tmp_path / "run"):
+        assert each.classes[each.predict(table).argmax(axis=1)].tolist() == labels * 2
 
 
 def test_promoting_and_rolling_back(tmp_path: Path) -> None:

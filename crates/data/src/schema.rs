@@ -37,6 +37,9 @@ pub struct Schema {
     /// The roles whose columns have a text type in Parquet or Arrow files or a DataFrame; see [`Schema::is_text`].
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) text_roles: BTreeSet<KeyRole>,
+    /// The name of the labels' Python type, if they came from a table in memory and their names do not show it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub label_type: Option<String>,
     /// The vocabulary and the tokenizer settings, if the features include the words of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<TextSchema>,

@@ -188,7 +188,9 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
         }
         _ => {}
     }
-    Ok(Dataset::new(loaded.data, loaded.schema, name, &warnings))
+    let mut schema = loaded.schema;
+    schema.label_type.clone_from(&table.label_type);
+    Ok(Dataset::new(loaded.data, schema, name, &warnings))
 }
 
 /// Returns the warning for a `label` column that the reader has chosen, unless its name leaves no doubt.

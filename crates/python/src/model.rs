@@ -213,7 +213,12 @@ impl TrainedModel {
         self.saved_model.schema().is_text(KeyRole::Label)
     }
 
-    /// Returns the same for the user IDs and the item IDs.
+    /// Returns the name of the labels' Python type, if the model records it.
+    fn label_type(&self) -> Option<String> {
+        self.saved_model.schema().label_type.clone()
+    }
+
+    /// Returns whether the training data declares the user IDs and the item IDs as text.
     fn has_text_ids(&self) -> [bool; 2] {
         [KeyRole::User, KeyRole::Item].map(|role| self.saved_model.schema().is_text(role))
     }

@@ -28,6 +28,8 @@ pub(crate) struct Table<'py> {
     columns: Vec<(String, Values<'py>)>,
     /// For each column, whether all its Python values are strings.
     has_strings: Vec<bool>,
+    /// See [`Schema::label_type`](dunlin::data::Schema::label_type).
+    pub(crate) label_type: Option<String>,
     /// Reading options for this table only.
     pub(crate) flags: Flags,
 }
