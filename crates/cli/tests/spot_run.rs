@@ -36,6 +36,14 @@ fn new_workers_wait_until_they_improve_the_lane_balance() {
     );
 }
 
+#[test]
+fn a_run_file_may_name_the_run_directory() {
+    let dir = TestDir::new();
+    dir.write("run.toml", "model = 'softmax'\ntrain = 'sample:digits'\nepochs = 1\nout = 'named'\n");
+    dir.run_line("spot run -n 1 -- train run.toml").assert_exit(0);
+    assert!(dir.path("named/model.json").exists());
+}
+
 /// The command of a run that finishes by itself.
 const SHORT_RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 3 --set rate=0.001 --strategy rotation --epochs 60";
 const SLOW_FLAGS: &str = "--slow random:1:40 --checkpoint-epochs 1 --out run";

@@ -14,6 +14,15 @@ pub(crate) enum LoadingMode {
     Partitioned(Manifests),
 }
 
+impl LoadingMode {
+    pub(crate) fn manifests(&self) -> Option<&Manifests> {
+        match self {
+            LoadingMode::Replicated => None,
+            LoadingMode::Partitioned(manifests) => Some(manifests),
+        }
+    }
+}
+
 /// The files of a run that loads its data in parts.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Manifests {

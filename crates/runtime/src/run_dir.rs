@@ -13,6 +13,7 @@ use crate::control::RunControl;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::TrainingPairs;
+use dunlin::data::distributed::SourceListing;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
@@ -42,6 +43,8 @@ pub(crate) struct RunDir {
     fingerprint: String,
     training_pairs: Option<TrainingPairs>,
     test_files: usize,
+    /// See [`RunMetadata::listings`].
+    pub(crate) listings: Vec<Option<SourceListing>>,
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
@@ -113,6 +116,7 @@ impl RunDir {
             fingerprint,
             training_pairs: source.training_pairs(),
             test_files,
+            listings: Vec::new(),
             events,
             model: None,
             evaluation: None,
@@ -187,6 +191,7 @@ impl RunDir {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
             metadata.test_files = Some(self.test_files).filter(|count| *count > 1);
+            metadata.listings.clone_from(&self.listings);
             metadata.working_directory =
                 self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
             origin::restore_paths(&mut metadata);
@@ -222,7 +227,10 @@ impl RunDir {
         evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
         // A local commit replaces only the files of the draft, whereas a bucket gives each model a directory.
         if let Some(dir) = self.writer.store().local_dir() {
-            model.outdated_exports(dir, draft.dir()).iter().try_for_each(|name| self.writer.remove(name))?;
+            model
+                .outdated_run_files(dir, draft.dir())
+                .iter()
+                .try_for_each(|name| self.writer.remove(name))?;
         }
         draft.commit(&self.writer)
     }

@@ -2,6 +2,7 @@
 
 mod elected;
 mod event_line;
+mod finished;
 mod input;
 mod input_files;
 mod partitioned;
@@ -13,6 +14,7 @@ mod validation;
 
 pub(crate) use input::{InMemory, match_parent};
 pub use input::{legacy_fallback, load_source, log_data_warnings};
+pub use signature::differing_options;
 pub use validated_run::{Completion, ValidatedRun, select_strategy};
 
 use crate::admission::AdmissionController;
@@ -285,7 +287,11 @@ impl TrainJob {
     /// Opens the run directory on rank 0. Also returns the warning for the case that training starts from scratch.
     fn open_run_dir(&self, out: &Path, run: &Run, source: &Source) -> Result<(RunDir, Option<String>)> {
         let mut previous = lock(&self.run_writer);
-        let run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
+        let mut run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
+        if self.control.has_election() {
+            let mode = self.control.validation().loading_mode.clone();
+            run_dir.listings = finished::list_inputs(run, mode.as_ref());
+        }
         // A leader that remains has already logged the point from which it recovers.
         let was_leader = previous.replace(run_dir.writer().clone()).is_some();
         if was_leader || !run.resume || dunlin::checkpoint::try_last(out)?.is_some() {
@@ -300,8 +306,8 @@ impl TrainJob {
                 None
             }
             (false, true) => Some(format!(
-                "the new leader finds no run in {out}, so training restarts from scratch; to keep the progress of a \
-                 failed leader, put --out on a shared file system or in a bucket"
+                "the new leader finds no run in {out}, so training restarts from scratch; if training had begun, \
+                 put --out on a shared file system or in a bucket to keep the progress of a failed leader"
             )),
             (false, false) => {
                 if !self.quiet {

@@ -14,6 +14,7 @@ use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::ssh::{RemoteCluster, RemoteJob};
 use dunlin_runtime::launcher::{self, local::LocalLauncher};
 use dunlin_runtime::preemption::NoticeSource;
+use dunlin_runtime::train::differing_options;
 use python::PythonArgs;
 use torchrun::TorchrunArgs;
 
@@ -179,9 +180,22 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
     Ok(local.check()?.run)
 }
 
+/// Returns the options that a `train` command omits, and that it would take from the run in its `--out` if it were resumed.
+/// Any error is left to the command itself.
+pub(super) fn inherited_options(arguments: &[String]) -> Option<String> {
+    let flags = parse_train_flags(arguments).ok().filter(|flags| !flags.resume)?;
+    let resumed = TrainFlags { resume: true, ..flags.clone() };
+    let Run { lanes, workers, .. } = resumed.saved_run().ok()??;
+    // The defaults of other options depend on these, which the launcher chooses.
+    let resolve = |flags: TrainFlags| {
+        check_locally(TrainFlags { lanes: flags.lanes.or(Some(lanes)), workers: Some(workers), ..flags }).ok()
+    };
+    differing_options(&resolve(resumed)?, &resolve(flags)?)
+}
+
 /// Appends `--out` and `--resume` to `arguments` if only the run file sets them. The launcher needs them to transfer the
 /// run directory.
-fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
+pub(super) fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());
     }

@@ -20,8 +20,12 @@ impl Site {
 
     /// Starts a machine that trains for `epochs`, with a lease of `lease` seconds.
     fn start(&self, epochs: usize, lease: u32) -> RunningProcess {
+        self.launch(&format!("{TRAIN} {SLOW_FLAGS} --epochs {epochs}"), lease)
+    }
+
+    fn launch(&self, train: &str, lease: u32) -> RunningProcess {
         let url = format!("file://{}", self.dir.path("run").display());
-        let command = format!("-- {TRAIN} {SLOW_FLAGS} --epochs {epochs} --heartbeat-timeout 3");
+        let command = format!("-- {train} --heartbeat-timeout 3");
         let arguments =
             ["spot", "run", "-n", "1", "--coordinator", &url].into_iter().chain(command.split(' '));
         let timeouts = format!("settle=0.3,lease={lease},lease_renewal=0.2");
@@ -57,6 +61,31 @@ fn a_run_survives_the_loss_of_its_leader_and_of_all_machines() {
     assert_contains(&site.start(80, LEASE).wait().assert_exit(0).err, "nothing to train");
     assert_eq!(site.dir.text("run/events.jsonl"), events);
     assert_contains(&site.start(81, LEASE).wait().assert_exit(0).err, "epoch   81 ");
+}
+
+#[test]
+fn a_finished_run_is_not_taken_for_the_result_of_another_command() {
+    let site = Site::new();
+    let ratings = |seed: usize| {
+        (0..90).map(|row| format!("u{}\ti{}\t{}\n", row % 9, row % 7, 1 + row * seed % 5)).collect::<String>()
+    };
+    std::fs::create_dir(site.dir.path("data")).unwrap();
+    site.dir.write("data/0.tsv", ratings(1)).write("other.tsv", ratings(2));
+    site.dir.run_line("train mf --train other.tsv --epochs 1 --out parent").assert_exit(0);
+    let run = |flags: &str| site.launch(&format!("train mf --epochs 2 --out run {flags}"), 5).wait();
+    run("--train data --seed 2").assert_exit(0);
+    let (model, repeated) = (site.dir.model("run"), run("--train data --seed 2").assert_exit(0));
+    assert!(repeated.err.contains("nothing to train") && !repeated.err.contains("warning"), "{repeated}");
+    assert_contains(&run("--train data").assert_exit(0).err, "keeps its own values of --seed,");
+
+    run("--train data --seed 2 --from parent").assert_exit(2).assert_error(&["--from"]);
+    run("--train other.tsv --seed 2").assert_exit(2).assert_error(&["differs"]);
+    run("--train data --seed 2").assert_exit(0);
+    run("--train absent --seed 2").assert_exit(2);
+    run("--train data --seed 2").assert_exit(0);
+    site.dir.write("data/1.tsv", ratings(3));
+    run("--train data --seed 2").assert_exit(2).assert_error(&["differs"]);
+    assert!(site.dir.model("run") == model, "the model changed");
 }
 
 #[test]

@@ -105,6 +105,31 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
+    /// Lists the regular files with data that `source` selects on this host.
+    ///
+    /// # Errors
+    /// Returns an error if `source` cannot be listed.
+    pub fn of_this_host(source: &str) -> Result<Manifest> {
+        let files = try_list_local(source)?.into_iter().flatten().filter(|file| file.metadata.bytes > 0);
+        Ok(Manifest(
+            files.map(|file| (file.name, file.metadata.bytes, [file.metadata.version].into())).collect(),
+        ))
+    }
+
+    /// Returns whether there are no files.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether this has every file of `other` with the same size, and optionally with its versions.
+    pub(super) fn includes(&self, other: &Manifest, compares_versions: bool) -> bool {
+        let files: HashMap<_, _> =
+            self.0.iter().map(|(name, bytes, versions)| ((name, bytes), versions)).collect();
+        other.0.iter().all(|(name, bytes, versions)| {
+            files.get(&(name, bytes)).is_some_and(|known| !compares_versions || known.is_superset(versions))
+        })
+    }
+
     /// Returns whether a file has this name.
     pub fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(other, ..)| other == name)
@@ -348,6 +373,11 @@ impl FileSet {
         Manifest(
             self.files.iter().map(|file| (file.name.clone(), file.bytes, file.versions.clone())).collect(),
         )
+    }
+
+    /// Returns the names of the files, in reading order.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.files.iter().map(|file| file.name.as_str())
     }
 
     /// Returns the total size of the files.

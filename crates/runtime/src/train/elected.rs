@@ -1,6 +1,7 @@
 //! Trains a built-in model on a cluster whose leader is elected.
 
 use super::Completion;
+use super::finished::has_result;
 use crate::cluster::ClusterOptions;
 use crate::console::log_line;
 use crate::control::RunControl;
@@ -11,7 +12,6 @@ use dunlin::comm::Cluster;
 use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
 use dunlin::run::Run;
 use dunlin::run::event::Outcome;
-use dunlin_store::RunReader;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +28,7 @@ pub(super) fn run(
 ) -> Result<Completion> {
     let heartbeat_timeout =
         options.heartbeat_timeout.map_or(DEFAULT_HEARTBEAT_TIMEOUT, Duration::from_secs_f64);
-    // The coordinator may remember a finished run whose directory has since been deleted.
-    let runs_once = run.resume && coordinator.store().is_some() && has_model(run)?;
+    let runs_once = run.resume && coordinator.store().is_some() && has_result(run)?;
     let elector = coordinator.enter(Signature::with_data(run), heartbeat_timeout, runs_once, control)?;
     let hosts = coordinator.hosts_with(run.workers + run.servers, elector.clone())?;
     // This copy keeps the leader's port open until the release. A worker that finds it closed would take over.
@@ -53,9 +52,4 @@ pub(super) fn run(
             Ok(Completion::AlreadyFinished)
         }
     }
-}
-
-/// Returns whether the run directory holds a saved model.
-fn has_model(run: &Run) -> Result<bool> {
-    run.out.as_ref().map_or(Ok(false), |out| RunReader::open(out)?.contains("model.json"))
 }

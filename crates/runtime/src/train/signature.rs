@@ -27,6 +27,7 @@ impl Signature {
             ("--test", json!(run.test.as_ref().map(host_independent_name))),
             ("the data options", json!(run.read)),
             ("--validation", json!(run.validation)),
+            ("--from", json!(run.parent().map(|parent| parent.xxh3))),
             ("--lanes", json!(run.lanes)),
             ("--seed", json!(run.seed)),
             ("--strategy", json!(run.strategy)),
@@ -41,11 +42,10 @@ impl Signature {
         ] {
             signature.insert(name, &value);
         }
-        for (name, value) in run.settings.as_object().into_iter().flatten() {
-            match run.parent().filter(|_| name == PARENT_KEY) {
-                Some(parent) => signature.insert("--from", &json!(parent.xxh3)),
-                None => signature.insert(&format!("--set {name}"), value),
-            }
+        for (name, value) in
+            run.settings.as_object().into_iter().flatten().filter(|(name, _)| *name != PARENT_KEY)
+        {
+            signature.insert(&format!("--set {name}"), value);
         }
         signature
     }
@@ -56,7 +56,10 @@ impl Signature {
     pub(super) fn with_data(run: &Run) -> Signature {
         let mut signature = Signature::from_flags(run);
         // Hosts may mount the shared disk at different paths.
-        let directory = run.out.as_ref().map(|out| out.file_name().unwrap_or_default().to_string_lossy());
+        let directory = run.out.as_ref().map(|out| match out.to_string_lossy() {
+            url if is_remote(&url) => url.trim_end_matches('/').to_owned(),
+            _ => out.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        });
         signature.insert("--out", &json!(directory));
         for (name, source) in [("the training data", Some(&run.train)), ("the test data", run.test.as_ref())]
         {
@@ -64,7 +67,7 @@ impl Signature {
             if !objects.is_empty() {
                 signature.insert(name, &json!(objects));
             }
-            let source = source.filter(|source| source.lines().all(|line| Path::new(line).is_file()));
+            let source = source.filter(|source| names_files(source));
             let Some(Ok(files)) = source.map(|source| source_files(source, &run.read)) else { continue };
             if let Ok(checksums) =
                 files.iter().map(|file| checksum_of_input(file)).collect::<Result<Vec<_>>>()
@@ -74,4 +77,14 @@ impl Signature {
         }
         signature
     }
+}
+
+/// Returns whether `source` names only files on this host, whose contents a signature includes.
+pub(super) fn names_files(source: &str) -> bool {
+    source.lines().all(|line| Path::new(line).is_file())
+}
+
+/// Lists the options that determine the model and differ between two runs, if there are any.
+pub fn differing_options(run: &Run, other: &Run) -> Option<String> {
+    Signature::from_flags(run).differences(&Signature::from_flags(other))
 }

@@ -1,8 +1,9 @@
 //! `dunlin spot run`: supervises the processes of a run on a spot instance.
 
-use crate::commands::run::exit_with;
+use crate::commands::run::{add_run_file_output, exit_with, inherited_options};
 use crate::commands::ui::DashboardFlag;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::spot::SpotLauncher;
 use dunlin_runtime::preemption::NoticeSource;
 use std::path::PathBuf;
@@ -108,7 +109,21 @@ fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
 }
 
 impl Run {
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(mut self) -> Result<()> {
+        if self.command.starts_with(&["dunlin".into(), "train".into()]) {
+            self.command.remove(0);
+        }
+        if self.command.first().is_some_and(|word| word == "train") {
+            if !self.command.iter().any(|word| word.starts_with("--out")) {
+                add_run_file_output(&mut self.command)?;
+            }
+            if let Some(options) = inherited_options(&self.command) {
+                log_line(&format!(
+                    "dunlin: warning: the run in --out keeps its own values of {options}, which this command omits; to \
+                     use the defaults, choose another directory"
+                ));
+            }
+        }
         let mut launcher = SpotLauncher::new(self.command);
         if self.workers != "auto" {
             let invalid = |_| {
