@@ -9,8 +9,10 @@ from contextlib import contextmanager, suppress
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from . import _core
-from ._messages import TOO_MANY_LANES, translate
+from ._messages import TOO_MANY_LANES, translate, warn
 from ._partitions import Partitions, Result, Spool, is_ray_dataset
 from ._paths import absolute, run_location
 
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
     from ._core import LabeledInput, TestData
 #: A function that receives each evaluation as JSON and returns true to stop training.
 JsonCallback = Callable[[str], bool]
+#: A model, and the `_checksum` of the data that rank 0 has passed.
+_Delivery = tuple[_core.Trained, int]
 
 #: The CLI argument that makes a rank use the training data of rank 0.
 _USE_RANK_0_DATA = "--train=as-rank-0"
@@ -207,6 +211,17 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
     return _Slurm(int(count), out, resume)
 
 
+def _checksum(data: object) -> int:
+    """Returns a checksum of converted training data, which consists of containers, arrays and plain values."""
+    if isinstance(data, np.ndarray):
+        return _core.hash_bytes(np.ascontiguousarray(data).reshape(-1).view(np.uint8))
+    if isinstance(data, dict):
+        return _checksum(list(data.values()))
+    if isinstance(data, tuple | list) and any(isinstance(item, np.ndarray | dict | tuple | list) for item in data):
+        return _checksum(np.array([_checksum(item) for item in data], np.uint64))
+    return _checksum(np.frombuffer(repr(data).encode(), np.uint8))
+
+
 class _Env(Cluster):
     def __init__(self, rank: int, ranks: int, out: str | PathLike[str] | None, resume: bool) -> None:
         super().__init__(ranks, out, resume)
@@ -236,7 +251,7 @@ class _Env(Cluster):
         if self._rank == 0:
             with self._reporting_failure():
                 trained = super().fit(options, train, test, watch, verbose)
-            self._broadcast(trained, _SEND_TIMEOUT)
+            self._broadcast((trained, _checksum(train)), _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess
@@ -248,7 +263,13 @@ class _Env(Cluster):
             run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
-        return self._receive_model()
+        trained, checksum = self._receive_model()
+        if checksum != _checksum(train):
+            warn(
+                f"rank {self._rank} has passed other training data than rank 0, but only that of rank 0 was used; to "
+                "train on the shares of all ranks, wrap each in dunlin.Partitions"
+            )
+        return trained
 
     def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
         from ._subprocess import cli_arguments
@@ -261,8 +282,8 @@ class _Env(Cluster):
                 spool.write(name, dataset._read(self._rank))
             result = spool.train(cli_arguments(options), self._variables(), self.out, self.resume, verbose)
         if result is None:
-            return Result(self._receive_model(), [])
-        self._broadcast(result.trained, _SEND_TIMEOUT)
+            return Result(self._receive_model()[0], [])
+        self._broadcast((result.trained, 0), _SEND_TIMEOUT)
         return result
 
     @contextmanager
@@ -276,15 +297,15 @@ class _Env(Cluster):
                     self._broadcast(None, 1.0)
             raise
 
-    def _receive_model(self) -> _core.Trained:
+    def _receive_model(self) -> _Delivery:
         received = self._broadcast(None, _RECEIVE_TIMEOUT)
         if received is None:
             raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
         return received
 
-    def _broadcast(self, trained: _core.Trained | None, timeout: float) -> _core.Trained | None:
+    def _broadcast(self, delivery: _Delivery | None, timeout: float) -> _Delivery | None:
         """Returns the model of rank 0, which it sends only to the ranks that are in the same call."""
-        return _core.broadcast_model(trained, self._call + 1, timeout)
+        return _core.broadcast_model(delivery, self._call + 1, timeout)
 
 
 def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:

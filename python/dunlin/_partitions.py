@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any
 
 from . import _core
+from ._messages import warn
 from ._paths import absolute
 
 #: The subdirectories of a `Spool` that hold the training and the test data.
@@ -48,9 +49,9 @@ class Partitions:
     batches
         An Arrow table or a DataFrame, or an iterable of these or of record batches, which may be empty. It is the
         partition whose index is the rank. Alternatively, a dict from partition indices to such values. The dataset
-        consists of the partitions of all ranks, ordered by index. An iterator can be used only once. If an iterable
-        raises an exception, `train` raises it in that process, and a `RuntimeError` with the rank and the reason in
-        the others.
+        consists of the partitions of all ranks, ordered by index, and no two ranks may use the same index. An iterator
+        can be used only once, so an empty one gives a warning. If an iterable raises an exception, `train` raises it in
+        that process, and a `RuntimeError` with the rank and the reason in the others.
     """
 
     def __init__(self, batches: Iterable[Any] | Mapping[int, Iterable[Any]]) -> None:
@@ -63,7 +64,18 @@ class Partitions:
         if self._was_read and any(isinstance(batches, Iterator) for batches in partitions.values()):
             raise ValueError("these Partitions hold an iterator that has already been read; create them with a new one")
         self._was_read = True
-        yield from partitions.items()
+        for index, batches in partitions.items():
+            yield index, _warn_if_empty(index, batches) if isinstance(batches, Iterator) else batches
+
+
+def _warn_if_empty(index: int, batches: Iterator[Any]) -> Iterator[Any]:
+    """Yields the `batches` of a partition. If there are none, they have probably been read already."""
+    is_empty = True
+    for batch in batches:
+        is_empty = False
+        yield batch
+    if is_empty:
+        warn(f"the iterator of partition {index} is empty or has already been read; pass [] for an empty partition")
 
 
 def is_ray_dataset(data: object) -> bool:
@@ -156,7 +168,8 @@ class Spool:
             if not hasattr(index, "__index__") or index < 0:
                 raise ValueError(f"invalid partition index {index!r}: expected a non-negative integer")
             batches = (batch for batch in _record_batches(data) if batch.num_rows)
-            # The rank is part of the name, because the CLI treats files with the same name as copies.
+            # The rank is part of the name, because the CLI treats files with the same name as copies. It
+            # reports an index that two ranks use.
             prefix = f"part-{operator.index(index)}-{self._rank}"
             # A file has one schema and one dictionary per column. The reader reconciles the files.
             for number, (_, group) in enumerate(itertools.groupby(batches, _schema_and_dictionaries)):

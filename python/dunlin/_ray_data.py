@@ -31,6 +31,8 @@ _CANCEL_TIMEOUT = 30.0
 _EXIT_TIMEOUT = 10.0
 #: The value of a null key in the name of a ``key=value`` directory. Ray reads it as text.
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+#: The Arrow extension type in which Ray stores the values that Arrow cannot represent.
+_PICKLED_TYPE = "ray.data.arrow_pickled_object"
 
 
 def connect() -> None:
@@ -110,12 +112,17 @@ def worker_tasks(arguments: list[str], variables: dict[str, str], workers: int, 
                     warnings.warn(f"rank {ranks.index(rank) + 1} failed: {error}", RuntimeWarning, stacklevel=1)
 
 
-def _restore_nulls(block: Any) -> Any:
-    """Replaces `_NULL_PARTITION` with null, as Dunlin's own reader does."""
+def _prepare_block(block: Any) -> Any:
+    """Replaces `_NULL_PARTITION` with null, as Dunlin's own reader does, and rejects pickled values."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
     for position, field in enumerate(block.schema if isinstance(block, pa.Table) else []):
+        if getattr(field.type, "extension_name", None) == _PICKLED_TYPE:
+            raise ValueError(
+                f"column {field.name!r} has Python objects, such as numbers mixed with text; convert it to one type, "
+                "or remove it with drop_columns"
+            )
         if field.type in (pa.string(), pa.large_string()):
             is_null = pc.equal(block[position], _NULL_PARTITION)
             if pc.any(is_null).as_py():
@@ -139,7 +146,7 @@ class _Rank:
             return
         self._spool = Spool(self._rank, term="block")
         for name, references in self._blocks.items():
-            self._spool.write(name, ((index, _restore_nulls(ray.get(reference))) for index, reference in references))
+            self._spool.write(name, ((index, _prepare_block(ray.get(reference))) for index, reference in references))
         if failure := self._spool.failure:
             self._spool.close()
             raise rank_failure(self._rank, describe(failure)) from failure
@@ -242,6 +249,10 @@ def fit(
                 calls += runs[1:]
                 # Rank 0 recovers from the failure of another rank, or reports it.
                 result: Result = ray.get(runs[0])
+        except ray.exceptions.ActorDiedError as error:
+            raise RuntimeError(
+                "the actor of rank 0 has failed, or another one too often; with `out`, continue with resume=True"
+            ) from error
         except ray.exceptions.RayTaskError as error:
             # Ray replaces the `KeyboardInterrupt` of an interrupted run.
             if isinstance(error.cause, ray.exceptions.TaskCancelledError):

@@ -233,6 +233,8 @@ class CliProcess:
 
     def error(self) -> BaseException:
         """Returns the exception that the extension module would raise for the error of this process."""
+        if self.exit_code < 0:
+            return RuntimeError(f"the dunlin process was killed by signal {-self.exit_code}")
         messages = [line for line in self._stderr_lines if line.startswith("dunlin: ")]
         text = (
             messages[-1].removeprefix("dunlin: ")

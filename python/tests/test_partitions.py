@@ -129,6 +129,30 @@ def test_the_rows_of_a_rank_are_never_ignored():
         assert "an iterator that has already been read" in second
 
 
+#: All ranks use the same index, rank 1 has an exhausted iterator, and only rank 2 has other plain data than rank 0.
+MISTAKES_SCRIPT = """
+import os, sys, warnings, dunlin, pyarrow as pa
+rank = int(os.environ["RANK"])
+table = pa.table({"x": [float(rank // 2)] * 10, "name": ["a", "b"] * 5})
+for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank == 1 else [table])), table):
+    options = {"label": "none", "categorical": ["name"], "set": {"clusters": 1}}
+    with warnings.catch_warnings(record=True) as caught:
+        try:
+            dunlin.train("kmeans", data, **options, cluster=dunlin.from_env())
+        except (ValueError, RuntimeError) as error:
+            caught.append(error)
+    print([str(getattr(each, "message", each)) for each in caught], file=sys.stderr)
+"""
+
+
+def test_duplicated_and_omitted_rows_are_reported():
+    for rank, (errors, _) in enumerate(run_ranks("", MISTAKES_SCRIPT)):
+        duplicated, exhausted, plain = errors.splitlines()
+        assert "ranks 0 and 1 both supply partition 7" in duplicated
+        assert ("partition 1 is empty or has already been read" in exhausted) == (rank == 1)
+        assert ("other training data than rank 0" in plain) == (rank == 2)
+
+
 #: Each rank has its own directory, and that of rank 2 has no part.
 FILES_SCRIPT = f"""
 import os, shutil, dunlin

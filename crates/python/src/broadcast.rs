@@ -23,19 +23,20 @@ pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
     Ok(launcher_env.map(|launcher_env| (launcher_env.rank, launcher_env.ranks)))
 }
 
-/// Returns the model of rank 0 in every process, or `None` if rank 0 has none. Only the processes that
-/// connect within `timeout` seconds with the same [`call`](Hosts::with_call_number) receive it.
+/// Returns the model of rank 0 and the checksum of its data in every process, or `None` if rank 0 has none. Only the
+/// processes that connect within `timeout` seconds with the same [`call`](Hosts::with_call_number) receive them.
 #[pyfunction]
 #[pyo3(signature = (model, call, timeout))]
 pub(crate) fn broadcast_model(
     py: Python,
-    model: Option<&Bound<TrainedModel>>,
+    model: Option<(Bound<TrainedModel>, u64)>,
     call: u64,
     timeout: f64,
-) -> PyResult<Option<TrainedModel>> {
-    let local_model = model.map(|model| model.get().serialize()).transpose()?;
+) -> PyResult<Option<(TrainedModel, u64)>> {
+    let local_checksum = model.as_ref().map_or(0, |(_, checksum)| *checksum);
+    let local_model = model.map(|(model, _)| model.get().serialize()).transpose()?;
     let exchange = || {
-        let Some(hosts) = Hosts::from_env()? else { return Ok(local_model) };
+        let Some(hosts) = Hosts::from_env()? else { return Ok((local_model, local_checksum)) };
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let timeout = Duration::from_secs_f64(timeout);
         let hosts = Hosts { patience: timeout, token, least: Some(1), ..hosts }.with_call_number(call);
@@ -48,11 +49,12 @@ pub(crate) fn broadcast_model(
             }
         };
         let received = broadcast_files(&mut comm, local_model)?;
+        let checksum = comm.broadcast(0, Message::new(&local_checksum, Buffer::new()))?.head()?;
         comm.close()?;
-        Ok(received)
+        Ok((received, checksum))
     };
-    let received = py.detach(exchange).map_err(to_py_err)?;
-    received.map(|(files, record)| TrainedModel::restore(files, record)).transpose()
+    let (received, checksum) = py.detach(exchange).map_err(to_py_err)?;
+    received.map(|(files, record)| Ok((TrainedModel::restore(files, record)?, checksum))).transpose()
 }
 
 /// Broadcasts the file names and sizes, and then the contents of the files in chunks.

@@ -158,6 +158,9 @@ def main():
         pytest.raises(RuntimeError, match="rank 1: failed to supply its partitions: TypeError: expected Arrow"),
     ):
         dunlin.train("logistic", broken, **options, cluster=dunlin.ray(2))
+    mixed = ray.data.from_pandas(table.to_pandas().assign(city=[1, "Lima"] * 300))
+    with pytest.raises(RuntimeError, match="column 'city' has Python objects"):
+        dunlin.train("logistic", mixed, **options, cluster=dunlin.ray(2))
     with pytest.raises(ValueError, match=r"needs cluster=dunlin\.ray"):
         dunlin.train("logistic", dataset, **options)
     with pytest.raises(RuntimeError, match="3 workers need one CPU each"):

@@ -120,6 +120,7 @@ fn choose_mode(
     // The fingerprint of a resumed run shows whether its data is complete.
     if let Some(validation) = validation.filter(|_| resumed.is_none_or(str::is_empty)) {
         for set in files.iter().flat_map(InputFiles::sets) {
+            validation.check_distinct_partitions(set)?;
             match validation.check_absent_hosts(run, set, group.size())? {
                 Some(warning) => warn(warning),
                 None if log_format && set.depends_on_hosts() && validation.has_absent_ranks(group.size()) => {

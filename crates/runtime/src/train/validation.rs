@@ -83,6 +83,20 @@ impl Validation {
         if self.needs_partitions && self.has_lost_rank { Err(Error::input_lost(text)) } else { Ok(()) }
     }
 
+    /// Fails if two ranks supply the same partition. The Python package names its files `part-INDEX-RANK-NUMBER`.
+    pub(super) fn check_distinct_partitions(&self, files: &FileSet) -> Result<()> {
+        let names = files.names().filter(|_| self.needs_partitions);
+        let owners: Vec<(&str, &str)> = names
+            .filter_map(|name| name.split_once("/part-")?.1.rsplit_once('-')?.0.split_once('-'))
+            .collect();
+        match owners.array_windows().find(|[first, second]| first.0 == second.0 && first.1 != second.1) {
+            Some([(index, first), (_, second)]) => Err(Error::Data(format!(
+                "ranks {first} and {second} both supply partition {index}; give each partition to one rank, with its own index"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Checks the first listing of a dataset's `files`, in which `ranks` ranks took part. Returns a warning if an absent
     /// host may hold further parts, and an error if one that has failed probably does.
     pub(super) fn check_absent_hosts(
