@@ -6,8 +6,16 @@
 use crate::graph::{Graph, Value, int};
 use crate::matrix::Matrix;
 use crate::proto::DataType;
-use dunlin::data::{Missing, OneHotNames};
+use dunlin::data::{Missing, OneHotNames, match_spellings};
 use dunlin::model::SavedModel;
+
+/// Returns entries for the other common spellings of the Boolean categories. They depend on the format of the training data.
+fn boolean_aliases(entries: &[(String, usize)]) -> Vec<(String, usize)> {
+    let known: Vec<&str> = entries.iter().map(|(value, _)| value.as_str()).collect();
+    let find = |alias: &str| Some((alias.to_owned(), entries[match_spellings(&[alias], &known)[0]?].1));
+    let aliases = ["True", "False", "true", "false", "1", "0"].into_iter();
+    aliases.filter(|alias| !known.contains(alias)).filter_map(find).collect()
+}
 
 /// The feature rows in a graph. The numeric features precede the one-hot features.
 pub(crate) struct Features {
@@ -44,7 +52,8 @@ impl Features {
                 };
                 let values = category.words.iter().map(|(value, _)| value.clone()).collect();
                 graph.add_metadata(&format!("categories:{}", category.column), values);
-                let entries: Vec<_> = category.words.iter().map(entry).collect();
+                let mut entries: Vec<_> = category.words.iter().map(entry).collect();
+                entries.extend(boolean_aliases(&entries));
                 categories.push(graph.look_up(&column, &entries, one_hot_count));
             }
         }

@@ -160,3 +160,12 @@ def test_other_cases_are_rejected_by_name(wines, tmp_path, arguments, reason):
     assert result.returncode == 2
     assert reason in result.stderr
     assert not (tmp_path / "model.onnx").exists()
+
+
+@pytest.mark.parametrize("extension", ["csv", "parquet"])
+def test_a_boolean_category_has_the_same_spellings_after_training_on_any_format(extension, tmp_path):
+    frame, path = pd.DataFrame({"c": [True, False] * 50, "y": [10.5, 0.5] * 50}), tmp_path / f"train.{extension}"
+    frame.to_csv(path, index=False) if extension == "csv" else frame.to_parquet(path)
+    dunlin.train("lasso", path, label="y", categorical=["c"], set={"lambda": 0}).export_onnx(tmp_path / "model.onnx")
+    outputs = run_onnx(tmp_path / "model.onnx", pd.DataFrame({"c": ["True", "False", "true", "false", "1", "0"]}))
+    np.testing.assert_allclose(np.ravel(*outputs.values()), [10.5, 0.5] * 3, atol=1e-3)
