@@ -1,8 +1,9 @@
-//! Tells a signal to the whole process group, such as Ctrl-C in a terminal, from one to this process alone.
+//! Tells a `SIGINT` to the whole process group, such as Ctrl-C in a terminal, from one to this process alone.
 //!
 //! The signal itself does not reveal that. A *probe* in the same group does: it is a `cat` process, which stops
-//! echoing once a signal has terminated it.
+//! echoing once `SIGINT` has terminated it.
 
+use crate::process::ignore_signal;
 use crate::time::sleep;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -34,14 +35,17 @@ impl GroupProbe {
         unsafe {
             command.pre_exec(|| match libc::fork() {
                 -1 => Err(io::Error::last_os_error()),
-                0 => Ok(()),
+                0 => {
+                    [libc::SIGHUP, libc::SIGTERM, libc::SIGUSR1].into_iter().for_each(ignore_signal);
+                    Ok(())
+                }
                 _ => libc::_exit(0),
             });
         }
         command.status().map(|_| GroupProbe(socket))
     }
 
-    /// Returns whether the group has received no terminating signal since the probe started. Call it after this
+    /// Returns whether the group has received no `SIGINT` since the probe started. Call it after this
     /// process has received one.
     pub fn is_group_unsignaled(&mut self) -> bool {
         sleep(GROUP_DELAY);
