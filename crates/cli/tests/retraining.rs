@@ -435,7 +435,7 @@ fn a_rollback_skips_repeated_promotions_of_one_model() {
     assert_eq!(std::fs::read_dir(dir.path("live/versions")).unwrap().count(), 2);
 
     // Promoting it again repairs a damaged copy.
-    dir.write(&format!("live/versions/{}/model.safetensors", versions[0]["id"].as_str().unwrap()), "");
+    dir.write(&format!("live/versions/{}/names.json", versions[0]["id"].as_str().unwrap()), "");
     dunlin(&dir, "promote new live").assert_exit(0);
     assert_eq!(predictions(&dir, "live", "test.tsv"), predictions(&dir, "new", "test.tsv"));
     assert_eq!(dunlin(&dir, "rollback live --json").assert_exit(0).json()["version"], 1);

@@ -220,10 +220,12 @@ pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Versi
     let xxh3 = xxh3.unwrap_or_default();
     let promoted = log.append(false, |log, current, version| {
         let replaces = match current {
-            Some(current) if log.is_copy(&current, files.location())? => match log.verify(&current, models) {
-                Ok(()) => return Ok(current), // A concurrent command has promoted the same model.
-                Err(_) => current.replaces,   // A rollback must skip the damaged copy.
-            },
+            // A rollback must skip a damaged copy of this model.
+            Some(current) if current.xxh3 == xxh3 && log.verify(&current, models).is_err() => {
+                current.replaces
+            }
+            // A concurrent command has promoted the same model.
+            Some(current) if log.is_copy(&current, files.location())? => return Ok(current),
             current => current.map(|current| current.version),
         };
         let (model, source, xxh3, id) = (model.clone(), origin.clone(), xxh3.clone(), id.clone());
