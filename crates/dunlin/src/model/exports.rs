@@ -5,8 +5,7 @@ mod shared;
 pub(crate) use shared::write_shared;
 
 use super::registry::RECOMMENDER_FILES;
-use super::saved::CARD;
-use super::{DynAlgorithm, Model, tables};
+use super::{Checksums, DynAlgorithm, Model, tables};
 use crate::Result;
 use crate::algorithm::TableAccess;
 use crate::data::progress::{self, Pass};
@@ -45,8 +44,8 @@ impl Model {
     /// `draft` were moved there.
     pub fn outdated_run_files(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
         let mut names = self.outdated_exports(out, draft);
-        let [earlier_card, card] = [out, draft].map(|directory| std::fs::read(directory.join(CARD)).ok());
-        let recommender_files = RECOMMENDER_FILES.into_iter().filter(|_| earlier_card != card);
+        let [earlier, new] = [out, draft].map(Checksums::read);
+        let recommender_files = RECOMMENDER_FILES.into_iter().filter(|_| earlier != new);
         names.extend(recommender_files.chain([RunEvaluation::FILE]).filter(is_outdated(out, draft)));
         names
     }

@@ -125,13 +125,20 @@ pub struct CardRun {
 }
 
 /// The checksums in `model.json`, which together identify a model. Earlier releases stored fewer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Checksums {
     /// The checksum of `model.safetensors`.
     pub xxh3: Option<String>,
     /// The checksum of `names.json`.
     pub names_xxh3: Option<String>,
+}
+
+impl Checksums {
+    /// Returns the checksums of the model in a local `directory`, if it has a readable card.
+    pub(super) fn read(directory: &Path) -> Option<Checksums> {
+        serde_json::from_slice(&std::fs::read(directory.join(CARD)).ok()?).ok()
+    }
 }
 
 /// A trained model, stored as `model.json` (the card), `names.json` (original IDs) and `model.safetensors`.
