@@ -250,8 +250,9 @@ class _Env(Cluster):
     ) -> _core.Trained:
         if self._rank == 0:
             with self._reporting_failure():
+                checksum = _checksum(train)
                 trained = super().fit(options, train, test, watch, verbose)
-            self._broadcast((trained, _checksum(train)), _SEND_TIMEOUT)
+            self._broadcast((trained, checksum), _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess

@@ -338,7 +338,7 @@ def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
         ["False", "True"],
         [datetime.date(2020, 1, 1), datetime.date(2021, 1, 1)],
         [pd.Timestamp("2020-01-01"), pd.Timestamp("2020-01-01 12:30")],
-        [decimal.Decimal("0.5"), decimal.Decimal("1.5")],
+        [decimal.Decimal("0.5"), decimal.Decimal("1.50")],
     ],
 )
 def test_classes_keep_their_type_in_a_registry_and_a_run_directory(labels, tmp_path):
