@@ -26,6 +26,6 @@ mod tests;
 
 pub use crate::collective::{Group, Transport};
 pub use crate::part::Part;
-pub use crate::splits::{FileSet, Inputs, Manifest, SourceListing};
+pub use crate::splits::{FileSet, Inputs, Manifest};
 pub use backup::Backup;
 pub use dataset::{Dataset, Report};

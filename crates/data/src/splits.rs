@@ -8,7 +8,6 @@
 
 mod boundary;
 mod file_set;
-mod source_listing;
 
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{
@@ -22,7 +21,6 @@ use dunlin_error::{Error, Result};
 pub use file_set::{FileSet, Manifest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-pub use source_listing::SourceListing;
 use std::ops::{ControlFlow, Range};
 
 /// The size in bytes below which a range of files is not divided further.

@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 /// The way in which a run loads its data. It stays fixed when workers fail or join, so the dataset cannot change.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum LoadingMode {
-    /// Every rank reads all the data.
-    Replicated,
+    /// Every rank reads all the data. It has manifests if all of it is in files.
+    Replicated(Option<Manifests>),
     /// Each rank reads only its share of the listed files.
     Partitioned(Manifests),
 }
 
 impl LoadingMode {
-    pub(crate) fn manifests(&self) -> Option<&Manifests> {
+    pub(crate) fn into_manifests(self) -> Option<Manifests> {
         match self {
-            LoadingMode::Replicated => None,
+            LoadingMode::Replicated(manifests) => manifests,
             LoadingMode::Partitioned(manifests) => Some(manifests),
         }
     }
 }
 
-/// The files of a run that loads its data in parts.
+/// The files of a run.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Manifests {
     pub(crate) train: Manifest,

@@ -1,6 +1,5 @@
 //! The run directory, which holds a run's configuration, events, checkpoints and model. It is local or in a bucket.
 
-mod evaluation;
 mod lock;
 pub(crate) mod origin;
 mod sharing;
@@ -10,13 +9,15 @@ pub(crate) use sharing::check_shared;
 
 use crate::console::log_line;
 use crate::control::RunControl;
+use crate::loading::{LoadingMode, Manifests};
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::TrainingPairs;
-use dunlin::data::distributed::SourceListing;
+use dunlin::evaluation::RunEvaluation;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
+use dunlin::table::io::write_atomically;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::temp_dir::TempDir;
@@ -43,13 +44,13 @@ pub(crate) struct RunDir {
     fingerprint: String,
     training_pairs: Option<TrainingPairs>,
     test_files: usize,
-    /// See [`RunMetadata::listings`].
-    pub(crate) listings: Vec<Option<SourceListing>>,
+    /// The input files, if the run has a coordinator.
+    manifests: Option<Manifests>,
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
     /// Its evaluation on the held-out data.
-    pub(crate) evaluation: Option<dunlin::evaluation::RunEvaluation>,
+    pub(crate) evaluation: Option<RunEvaluation>,
     /// Whether training has started. A run that is rejected earlier writes nothing.
     has_started: bool,
     has_metadata: bool,
@@ -106,6 +107,7 @@ impl RunDir {
         previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
         let (writer, events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
+        let manifests = control.validation().loading_mode.clone().and_then(LoadingMode::into_manifests);
         let test_files = source.test_files();
         if had_previous_run && test_files > 0 {
             warn_about_lost_test_files(path, run, test_files);
@@ -116,7 +118,7 @@ impl RunDir {
             fingerprint,
             training_pairs: source.training_pairs(),
             test_files,
-            listings: Vec::new(),
+            manifests: manifests.filter(|_| control.has_election()),
             events,
             model: None,
             evaluation: None,
@@ -191,7 +193,9 @@ impl RunDir {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
             metadata.test_files = Some(self.test_files).filter(|count| *count > 1);
-            metadata.listings.clone_from(&self.listings);
+            if let Some(Manifests { train, test }) = self.manifests.clone() {
+                (metadata.train_manifest, metadata.test_manifest) = (Some(train), test);
+            }
             metadata.working_directory =
                 self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
             origin::restore_paths(&mut metadata);
@@ -224,7 +228,10 @@ impl RunDir {
             params,
             exports,
         )?;
-        evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
+        if let Some(evaluation) = self.evaluation.take() {
+            let json = serde_json::to_vec(&evaluation).map_err(|error| Error::Damaged(error.to_string()))?;
+            write_atomically(&draft.dir().join(RunEvaluation::FILE), &json)?;
+        }
         // A local commit replaces only the files of the draft, whereas a bucket gives each model a directory.
         if let Some(dir) = self.writer.store().local_dir() {
             model

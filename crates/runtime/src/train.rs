@@ -287,11 +287,7 @@ impl TrainJob {
     /// Opens the run directory on rank 0. Also returns the warning for the case that training starts from scratch.
     fn open_run_dir(&self, out: &Path, run: &Run, source: &Source) -> Result<(RunDir, Option<String>)> {
         let mut previous = lock(&self.run_writer);
-        let mut run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
-        if self.control.has_election() {
-            let mode = self.control.validation().loading_mode.clone();
-            run_dir.listings = finished::list_inputs(run, mode.as_ref());
-        }
+        let run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
         // A leader that remains has already logged the point from which it recovers.
         let was_leader = previous.replace(run_dir.writer().clone()).is_some();
         if was_leader || !run.resume || dunlin::checkpoint::try_last(out)?.is_some() {

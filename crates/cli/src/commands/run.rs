@@ -185,16 +185,17 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
 pub(super) fn inherited_options(arguments: &[String]) -> Option<String> {
     let flags = parse_train_flags(arguments).ok().filter(|flags| !flags.resume)?;
     let resumed = TrainFlags { resume: true, ..flags.clone() };
-    let Run { lanes, workers, .. } = resumed.saved_run().ok()??;
-    // The defaults of other options depend on these, which the launcher chooses.
+    let saved = resumed.saved_run().ok()??;
+    // The defaults of the lanes and blocks depend on the cluster, and a registry may have a newer parent.
     let resolve = |flags: TrainFlags| {
-        check_locally(TrainFlags { lanes: flags.lanes.or(Some(lanes)), workers: Some(workers), ..flags }).ok()
+        let (lanes, blocks) = (flags.lanes.or(Some(saved.lanes)), flags.blocks.or(Some(saved.read.blocks)));
+        let from = flags.from.as_ref().and(saved.parent()).map(|parent| parent.location.into());
+        check_locally(TrainFlags { lanes, blocks, from, workers: Some(saved.workers), ..flags }).ok()
     };
     differing_options(&resolve(resumed)?, &resolve(flags)?)
 }
 
-/// Appends `--out` and `--resume` to `arguments` if only the run file sets them. The launcher needs them to transfer the
-/// run directory.
+/// Appends `--out` and `--resume` to `arguments` if only the run file sets them, because launchers read only the flags.
 pub(super) fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());

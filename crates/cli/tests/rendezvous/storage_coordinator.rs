@@ -86,6 +86,13 @@ fn a_finished_run_is_not_taken_for_the_result_of_another_command() {
     site.dir.write("data/1.tsv", ratings(3));
     run("--train data --seed 2").assert_exit(2).assert_error(&["differs"]);
     assert!(site.dir.model("run") == model, "the model changed");
+
+    // The coordinator knows nothing of a run that has reused the directory.
+    let train = "train mf --epochs 2 --lanes 1 --out reused --train";
+    site.launch(&format!("{train} other.tsv"), 5).wait().assert_exit(0);
+    site.dir.remove_dir("reused");
+    site.dir.run_line(&format!("{train} data/0.tsv --resume")).assert_exit(0);
+    site.launch(&format!("{train} other.tsv"), 5).wait().assert_exit(2).assert_error(&["differs"]);
 }
 
 #[test]

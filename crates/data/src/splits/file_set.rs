@@ -61,8 +61,12 @@ pub struct FileSet {
 }
 
 /// The name, size and versions of each file of a dataset. The files must not change during a run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest(Vec<(String, u64, BTreeSet<String>)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    files: Vec<(String, u64, BTreeSet<String>)>,
+    /// Whether no host had all of the files.
+    is_divided: bool,
+}
 
 /// Lists the files that `source` selects on this host, which may be none.
 fn list_local(source: &str) -> Listing {
@@ -105,34 +109,28 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
-    /// Lists the regular files with data that `source` selects on this host.
+    /// Returns whether `source` selects these files on this host, without reading them, or `None` if it selects none.
+    /// If the hosts held different parts, any of the files suffice, and they may have been copied again.
     ///
     /// # Errors
     /// Returns an error if `source` cannot be listed.
-    pub fn of_this_host(source: &str) -> Result<Manifest> {
-        let files = try_list_local(source)?.into_iter().flatten().filter(|file| file.metadata.bytes > 0);
-        Ok(Manifest(
-            files.map(|file| (file.name, file.metadata.bytes, [file.metadata.version].into())).collect(),
-        ))
-    }
-
-    /// Returns whether there are no files.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns whether this has every file of `other` with the same size, and optionally with its versions.
-    pub(super) fn includes(&self, other: &Manifest, compares_versions: bool) -> bool {
-        let files: HashMap<_, _> =
-            self.0.iter().map(|(name, bytes, versions)| ((name, bytes), versions)).collect();
-        other.0.iter().all(|(name, bytes, versions)| {
-            files.get(&(name, bytes)).is_some_and(|known| !compares_versions || known.is_superset(versions))
-        })
+    pub fn matches(&self, source: &str) -> Result<Option<bool>> {
+        let mut local = try_list_local(source)?.unwrap_or_default();
+        local.retain(|file| file.metadata.bytes > 0);
+        let known: HashMap<_, _> =
+            self.files.iter().map(|(name, bytes, versions)| ((name, bytes), versions)).collect();
+        let is_known = |ListedFile { name, metadata, .. }: &ListedFile| {
+            known
+                .get(&(name, &metadata.bytes))
+                .is_some_and(|versions| self.is_divided || versions.contains(&metadata.version))
+        };
+        let is_complete = self.is_divided || local.len() == self.files.len();
+        Ok((!local.is_empty()).then(|| is_complete && local.iter().all(is_known)))
     }
 
     /// Returns whether a file has this name.
     pub fn contains(&self, name: &str) -> bool {
-        self.0.iter().any(|(other, ..)| other == name)
+        self.files.iter().any(|(other, ..)| other == name)
     }
 
     /// Returns a file that the `sources` select on this host, and whose data is in none of the `manifests`. A file in
@@ -145,7 +143,7 @@ impl Manifest {
         sources: &[&str],
         group: Group,
     ) -> Result<Option<String>> {
-        let entries = || manifests.iter().flat_map(|manifest| &manifest.0);
+        let entries = || manifests.iter().flat_map(|manifest| &manifest.files);
         let known: HashSet<(&str, u64)> = entries().map(|(name, bytes, _)| (name.as_str(), *bytes)).collect();
         let mut others = BTreeSet::new();
         for source in sources {
@@ -203,7 +201,7 @@ impl FileSet {
             true => group.share_error(try_list_local(source))?,
             false => list_local(source),
         };
-        if let Some(Manifest(expected)) = manifest {
+        if let Some(Manifest { files: expected, .. }) = manifest {
             let expected: HashMap<&String, u64> =
                 expected.iter().map(|(name, bytes, _)| (name, *bytes)).collect();
             local
@@ -338,7 +336,8 @@ impl FileSet {
 
     /// Returns the files of which no copy has a version that is in `manifest`.
     fn replaced_files(&self, manifest: &Manifest) -> impl Iterator<Item = &str> {
-        let expected: HashMap<_, _> = manifest.0.iter().map(|(name, _, versions)| (name, versions)).collect();
+        let expected: HashMap<_, _> =
+            manifest.files.iter().map(|(name, _, versions)| (name, versions)).collect();
         let is_replaced = move |file: &&File| {
             expected.get(&file.name).is_some_and(|versions| versions.is_disjoint(&file.versions))
         };
@@ -358,7 +357,8 @@ impl FileSet {
 
     fn check_has_all(&self, manifest: &Manifest) -> Result<()> {
         let available_names: HashSet<&String> = self.files.iter().map(|file| &file.name).collect();
-        let missing = manifest.0.iter().map(|(name, ..)| name).filter(|name| !available_names.contains(name));
+        let missing =
+            manifest.files.iter().map(|(name, ..)| name).filter(|name| !available_names.contains(name));
         match join_truncated(missing.cloned()) {
             names if names.is_empty() => Ok(()),
             names => Err(Error::input_lost(format!(
@@ -370,9 +370,8 @@ impl FileSet {
 
     /// Returns the names, sizes and versions of the files.
     pub fn manifest(&self) -> Manifest {
-        Manifest(
-            self.files.iter().map(|file| (file.name.clone(), file.bytes, file.versions.clone())).collect(),
-        )
+        let files = self.files.iter().map(|file| (file.name.clone(), file.bytes, file.versions.clone()));
+        Manifest { files: files.collect(), is_divided: self.has_no_complete_host() }
     }
 
     /// Returns the names of the files, in reading order.
@@ -521,5 +520,23 @@ mod tests {
         std::fs::File::open(directory.path("b.csv")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         let warning = list(Some(&manifest)).replacement_warning(&manifest).unwrap();
         assert!(warning.ends_with("b.csv") && !warning.contains("a.csv"), "{warning}");
+    }
+
+    #[test]
+    fn only_the_hosts_of_a_divided_dataset_may_lack_files_or_have_new_copies() {
+        let directory = dunlin_os::temp_dir::TempDir::new("manifest").unwrap();
+        let (source, path) = (directory.path().to_str().unwrap(), |name| directory.path().join(name));
+        ["a.csv", "b.csv"].into_iter().for_each(|name| std::fs::write(path(name), "1,2\n").unwrap());
+        let whole = FileSet::list_on_this_host(source).unwrap().manifest();
+        let divided = Manifest { is_divided: true, ..whole.clone() };
+        let matches = || [&whole, &divided].map(|manifest| manifest.matches(source).unwrap().unwrap());
+        assert_eq!(matches(), [true, true]);
+        std::fs::rename(path("b.csv"), path(".b")).unwrap();
+        assert_eq!(matches(), [false, true]);
+        std::fs::rename(path(".b"), path("b.csv")).unwrap();
+        std::fs::File::open(path("a.csv")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(matches(), [false, true]);
+        std::fs::write(path("c.csv"), "1,2\n").unwrap();
+        assert_eq!(matches(), [false, false]);
     }
 }

@@ -1,7 +1,7 @@
 //! Reading and migration of an earlier run's configuration, from `run.json` or a checkpoint.
 
 use crate::data::TrainingPairs;
-use crate::data::distributed::SourceListing;
+use crate::data::distributed::Manifest;
 use crate::model::Model;
 use crate::run::Run;
 use crate::{Error, Result, checkpoint};
@@ -35,10 +35,12 @@ pub struct RunMetadata {
     /// The number of test files; absent for a single file and in earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_files: Option<usize>,
-    /// The files of the training data and of the test data, unless the source names each of them. Only a run with a
-    /// coordinator stores them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub listings: Vec<Option<SourceListing>>,
+    /// The training files, as they were listed before loading. Only a run with a coordinator stores them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub train_manifest: Option<Manifest>,
+    /// The same for the test files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test_manifest: Option<Manifest>,
 }
 
 impl RunMetadata {
@@ -51,7 +53,8 @@ impl RunMetadata {
             pairs: None,
             working_directory: None,
             test_files: None,
-            listings: Vec::new(),
+            train_manifest: None,
+            test_manifest: None,
         }
     }
 

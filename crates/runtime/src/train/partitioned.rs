@@ -54,6 +54,10 @@ impl InputFiles {
         Ok(should_split)
     }
 
+    fn manifests(&self) -> Manifests {
+        Manifests { train: self.train.manifest(), test: self.test.as_ref().map(FileSet::manifest) }
+    }
+
     fn sets(&self) -> impl Iterator<Item = &FileSet> + Clone {
         std::iter::once(&self.train).chain(&self.test)
     }
@@ -137,11 +141,9 @@ fn choose_mode(
         Some(files) if files.should_split(run, group)? => {
             files.sets().try_for_each(|set| set.check_tables(group).map(drop))?;
             files.sets().filter_map(FileSet::empty_host_warning).for_each(warn);
-            let manifests =
-                Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
-            Ok((LoadingMode::Partitioned(manifests), Some(files)))
+            Ok((LoadingMode::Partitioned(files.manifests()), Some(files)))
         }
-        _ => Ok((LoadingMode::Replicated, None)),
+        files => Ok((LoadingMode::Replicated(files.as_ref().map(InputFiles::manifests)), None)),
     }
 }
 

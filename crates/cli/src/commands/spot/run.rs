@@ -110,20 +110,11 @@ fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
 
 impl Run {
     pub(crate) fn run(mut self) -> Result<()> {
-        if self.command.starts_with(&["dunlin".into(), "train".into()]) {
-            self.command.remove(0);
+        let mut arguments = self.command.split_off(usize::from(self.command.starts_with(&["dunlin".into()])));
+        if arguments.first().is_some_and(|word| word == "train") {
+            prepare_train_arguments(&mut arguments)?;
         }
-        if self.command.first().is_some_and(|word| word == "train") {
-            if !self.command.iter().any(|word| word.starts_with("--out")) {
-                add_run_file_output(&mut self.command)?;
-            }
-            if let Some(options) = inherited_options(&self.command) {
-                log_line(&format!(
-                    "dunlin: warning: the run in --out keeps its own values of {options}, which this command omits; to \
-                     use the defaults, choose another directory"
-                ));
-            }
-        }
+        self.command.extend(arguments);
         let mut launcher = SpotLauncher::new(self.command);
         if self.workers != "auto" {
             let invalid = |_| {
@@ -154,4 +145,18 @@ impl Run {
         launcher.seed = self.seed;
         exit_with(self.dashboard.serve_during(|| launcher.run())?)
     }
+}
+
+/// Adds the run directory of a run file to a `train` command, and warns about the options that resuming it would restore.
+fn prepare_train_arguments(arguments: &mut Vec<String>) -> Result<()> {
+    if !arguments.iter().any(|word| word.starts_with("--out")) {
+        add_run_file_output(arguments)?;
+    }
+    if let Some(options) = inherited_options(arguments) {
+        log_line(&format!(
+            "dunlin: warning: the run in --out keeps its own values of {options}, which this command omits; to use the \
+             defaults, choose another directory"
+        ));
+    }
+    Ok(())
 }
