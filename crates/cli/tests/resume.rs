@@ -496,6 +496,28 @@ fn a_short_run_that_starts_with_resume_can_be_repeated_and_extended() {
 }
 
 #[test]
+fn a_run_that_has_used_up_its_seconds_trains_no_further() {
+    let dir = TestDir::new();
+    let models = [(); 2].map(|()| {
+        dir.run_line(&format!("{MF} --workers 2 --lanes 2 --epochs 1000000 --seconds 0.1 --out o --resume"))
+            .assert_exit(0);
+        dir.model("o")
+    });
+    assert!(models[0] == models[1]);
+}
+
+#[test]
+fn a_resumed_run_diverges_in_the_same_epoch() {
+    let dir = TestDir::new();
+    let data = "synth:correlated?n=80&columns=120&nonzeros=8&support=6";
+    let flags = "--lanes 8 --strategy scheduled:priority --epochs 100 --checkpoint-epochs 1 --out o --resume";
+    let [first, second] =
+        [(); 2].map(|()| dir.run_line(&format!("train lasso --train {data} {flags}")).assert_exit(5));
+    assert_contains(first.last_line(), "is kept");
+    assert_eq!(first.last_line(), second.last_line());
+}
+
+#[test]
 fn finished_run_without_a_checkpoint_is_not_restarted() {
     let dir = TestDir::new();
     let line = format!("{MF} --lanes 2 --epochs 2 --out o");

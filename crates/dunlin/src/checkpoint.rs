@@ -99,6 +99,9 @@ pub const BEST: &str = "best.safetensors";
 /// The file with the hexadecimal checksum of the best evaluation's test data.
 pub(crate) const TEST_CHECKSUM: &str = "test-checksum.txt";
 
+/// The file with the hexadecimal bits of the training objective at the run's first evaluation.
+pub(crate) const FIRST_OBJECTIVE: &str = "first-objective.txt";
+
 /// Returns the name of a lane's file.
 pub fn lane_file(lane: usize) -> String {
     format!("lane-{lane:04}.bin")
@@ -307,16 +310,15 @@ impl VerifiedCheckpoint {
         self.manifest.files.iter().any(|entry| entry.name == BEST)
     }
 
-    /// Returns the checksum of the best evaluation's test data, if the checkpoint has one.
-    pub(crate) fn test_checksum(&self) -> Result<Option<u64>> {
-        if !self.manifest.files.iter().any(|entry| entry.name == TEST_CHECKSUM) {
+    /// Returns the hexadecimal number in the file `name`, if the checkpoint has that file.
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>> {
+        if !self.manifest.files.iter().any(|entry| entry.name == name) {
             return Ok(None);
         }
-        let path = self.verified_path(TEST_CHECKSUM)?;
+        let path = self.verified_path(name)?;
         let text =
             std::fs::read_to_string(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
-        let damaged =
-            |error| Error::Damaged(format!("{}: {error}", self.location.join(TEST_CHECKSUM).display()));
+        let damaged = |error| Error::Damaged(format!("{}: {error}", self.location.join(name).display()));
         u64::from_str_radix(&text, 16).map(Some).map_err(damaged)
     }
 

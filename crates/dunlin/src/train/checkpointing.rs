@@ -212,8 +212,11 @@ impl<'a> Checkpointer<'a> {
             };
             parts.push((checkpoint::TABLES.into(), tables));
             parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables[..].into())));
-            if let Some(checksum) = best_model.test_checksum {
-                parts.push((checkpoint::TEST_CHECKSUM.into(), format!("{checksum:x}").into_bytes().into()));
+            for (name, number) in [
+                (checkpoint::TEST_CHECKSUM, best_model.test_checksum),
+                (checkpoint::FIRST_OBJECTIVE, best_model.first_objective.map(f64::to_bits)),
+            ] {
+                parts.extend(number.map(|number| (name.into(), format!("{number:x}").into_bytes().into())));
             }
         }
         let ended = stop_reason

@@ -1,4 +1,4 @@
-//! Metric-based stop criteria, and retention of the best model.
+//! Metric-based stop criteria, detection of divergence, and retention of the best model.
 //!
 //! All ranks receive the same metrics and therefore agree on the best evaluation. Rank 0 keeps the tables of
 //! that evaluation in serialized form, includes them in its checkpoints and restores them at the end of the
@@ -10,20 +10,25 @@ use super::model_export::snapshot_tables;
 use super::state::TrainingState;
 use super::tables::has_replicas;
 use crate::algorithm::StrategyKind;
-use crate::checkpoint::{Position, VerifiedCheckpoint};
+use crate::checkpoint::{FIRST_OBJECTIVE, Position, TEST_CHECKSUM, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};
 use crate::run::event::Event;
 use crate::{Error, Result, Sums};
 use std::sync::Arc;
 
-/// The best evaluation so far and, on rank 0, its serialized tables.
+/// The factor by which the objective must exceed its first value to count as diverged.
+const DIVERGENCE_FACTOR: f64 = 1e3;
+
+/// What later evaluations are compared with: the best one so far with, on rank 0, its serialized tables, and the first one.
 #[derive(Clone, Default)]
 pub(super) struct BestModel {
     pub(super) best: Option<Best>,
     /// The checksum of the test data of that evaluation, if the run can be resumed.
     pub(super) test_checksum: Option<u64>,
     pub(super) tables: Option<Arc<Vec<u8>>>,
+    /// The training objective at the first evaluation, by which divergence is detected.
+    pub(super) first_objective: Option<f64>,
 }
 
 /// A worker's early-stopping state: the best evaluation so far and its model.
@@ -72,6 +77,21 @@ impl<'a> EarlyStopping<'a> {
         Ok(())
     }
 
+    /// Returns the name and value of a training metric that has diverged: one that is not finite, or an
+    /// objective above [`DIVERGENCE_FACTOR`] times its first value.
+    pub(super) fn find_divergence<'m>(&mut self, metrics: &'m MetricValues) -> Option<(&'m str, f64)> {
+        let objective = metrics.get("train_objective").copied().unwrap_or(0.0);
+        let has_exploded = self
+            .best_model
+            .first_objective
+            .is_some_and(|first| objective > DIVERGENCE_FACTOR * first.abs().max(1e-30));
+        self.best_model.first_objective.get_or_insert(objective);
+        match metrics.iter().find(|(name, value)| name.starts_with("train") && !value.is_finite()) {
+            Some((name, value)) => Some((name, *value)),
+            None => has_exploded.then_some(("train_objective", objective)),
+        }
+    }
+
     /// Returns whether the metric has not improved for `--patience` evaluations.
     pub(super) fn is_out_of_patience(&self) -> bool {
         let evaluations_since_best = self.best_model.best.as_ref().map_or(0, |best| best.since);
@@ -105,7 +125,7 @@ impl<'a> EarlyStopping<'a> {
         let uses_test_metrics =
             |best: &&Best| self.run.keeps_best() || (self.run.tracks_best() && info.needs_test(&best.metric));
         let best = checkpoint.manifest.best.as_ref().filter(uses_test_metrics);
-        let stored_checksum = checkpoint.test_checksum()?;
+        let stored_checksum = checkpoint.number(TEST_CHECKSUM)?;
         if let Some(earlier) = best.and(stored_checksum) {
             self.test_checksum = test_checksum(state)?;
             if self.test_checksum.is_some_and(|current| current != earlier) {
@@ -123,6 +143,7 @@ impl<'a> EarlyStopping<'a> {
             best: checkpoint.manifest.best.clone(),
             test_checksum: stored_checksum,
             tables: tables.map(Arc::new),
+            first_objective: checkpoint.number(FIRST_OBJECTIVE)?.map(f64::from_bits),
         };
         self.restore(best_model, checkpoint.has_best());
         let has_kept_last = !checkpoint.manifest.run.keeps_best() && state.position.epochs > 0;

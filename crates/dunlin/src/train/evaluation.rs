@@ -29,9 +29,6 @@ use row_fetch::RowFetch;
 use sampling::Coverage;
 pub(super) use sampling::{SampledRatings, Sampling};
 
-/// The factor by which the objective must exceed its first value to count as diverged.
-const DIVERGENCE_FACTOR: f64 = 1e3;
-
 /// The result of an evaluation: [`Measured`] with the metric names that a run reports.
 pub(super) struct Evaluation {
     pub(super) metrics: MetricValues,
@@ -42,8 +39,6 @@ pub(super) struct Evaluation {
 /// A worker's record of its evaluations. All ranks record the same metrics.
 #[derive(Default)]
 pub(super) struct Evaluator {
-    /// The training objective at the first evaluation.
-    first_objective: Option<f64>,
     latest: Option<Evaluation>,
     /// The position of the latest evaluation.
     position: Position,
@@ -90,19 +85,6 @@ impl Evaluator {
             report,
             bytes_sent,
         });
-    }
-
-    /// Returns the name and value of a training metric that has diverged: one that is not finite, or an
-    /// objective above [`DIVERGENCE_FACTOR`] times its first value.
-    pub(super) fn find_divergence<'m>(&mut self, metrics: &'m MetricValues) -> Option<(&'m str, f64)> {
-        let objective = metrics.get("train_objective").copied().unwrap_or(0.0);
-        let has_exploded =
-            self.first_objective.is_some_and(|first| objective > DIVERGENCE_FACTOR * first.abs().max(1e-30));
-        self.first_objective.get_or_insert(objective);
-        match metrics.iter().find(|(name, value)| name.starts_with("train") && !value.is_finite()) {
-            Some((name, value)) => Some((name, *value)),
-            None => has_exploded.then_some(("train_objective", objective)),
-        }
     }
 
     /// Evaluates the model, or takes the latest evaluation if the model has not changed since.

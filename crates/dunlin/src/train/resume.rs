@@ -3,7 +3,7 @@
 use super::state::TrainingState;
 use super::tables::{has_replicas, is_partitioned};
 use crate::algorithm::StrategyKind;
-use crate::checkpoint::{self, Manifest, VerifiedCheckpoint};
+use crate::checkpoint::{self, Manifest, Position, VerifiedCheckpoint};
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::strategy::scheduled;
@@ -19,7 +19,8 @@ pub(super) fn needed_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -
     move |manifest, name| {
         let is_hosted = hosted.clone().any(|lane| name == checkpoint::lane_file(lane));
         let is_partitioned_differently = manifest.run.strategy != run.strategy && !hosted.is_empty();
-        let is_shared = [checkpoint::TABLES, checkpoint::TEST_CHECKSUM].contains(&name);
+        let is_shared =
+            [checkpoint::TABLES, checkpoint::TEST_CHECKSUM, checkpoint::FIRST_OBJECTIVE].contains(&name);
         is_shared || is_hosted || (is_partitioned_differently && name != checkpoint::BEST)
     }
 }
@@ -232,5 +233,7 @@ pub(super) fn finished_reason(manifest: Manifest, run: &Run) -> Option<String> {
     let stopped_early = manifest.ended.as_deref() == Some("patience");
     let has_same_criteria = manifest.run.stop.until == run.stop.until
         && (!stopped_early || manifest.run.patience == run.patience);
-    manifest.ended.filter(|_| has_same_criteria)
+    let Position { epochs, seconds, .. } = manifest.position;
+    let is_out_of_time = epochs < run.stop.epochs && run.stop.seconds.is_some_and(|limit| seconds >= limit);
+    manifest.ended.filter(|_| has_same_criteria).or(is_out_of_time.then(|| "seconds".into()))
 }

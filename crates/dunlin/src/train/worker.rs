@@ -467,7 +467,7 @@ impl<'a> Worker<'a> {
     /// Fails the run on all ranks if a training metric has diverged.
     fn check_divergence(&mut self, metrics: &MetricValues) -> Result<()> {
         let state = &mut self.state;
-        let Some((name, value)) = self.evaluator.find_divergence(metrics) else { return Ok(()) };
+        let Some((name, value)) = self.early_stopping.find_divergence(metrics) else { return Ok(()) };
         self.checkpointer.wait(state.comm, state.observer)?;
         self.checkpointer.discard_diverged(state.comm, state.position)?;
         Err(Error::Diverged(format!(

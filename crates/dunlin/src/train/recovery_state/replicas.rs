@@ -37,6 +37,7 @@ struct RunProgress {
     complete_checkpoint: Option<Position>,
     best: Option<Best>,
     test_checksum: Option<u64>,
+    first_objective: Option<f64>,
     /// Whether this worker has the tables of the best evaluation.
     has_tables: bool,
 }
@@ -75,7 +76,7 @@ impl ReplicaSnapshot {
         let lanes =
             lanes.map(|(lane, progress)| Some((lane.number, (progress, serializer.lane_state(lane).ok()?))));
         let lanes = lanes.collect::<Option<_>>()?;
-        let BestModel { best, test_checksum, tables: best_tables } =
+        let BestModel { best, test_checksum, first_objective, tables: best_tables } =
             early_stopping.committed_best_model().clone();
         let progress = RunProgress {
             position,
@@ -84,6 +85,7 @@ impl ReplicaSnapshot {
             complete_checkpoint: checkpointer.complete(),
             best,
             test_checksum,
+            first_objective,
             has_tables: best_tables.is_some(),
         };
         Some(ReplicaSnapshot { progress, best_tables, lanes })
@@ -219,13 +221,17 @@ impl RecoveryPlan {
             complete_checkpoint,
             best,
             test_checksum,
+            first_objective,
             has_tables,
             ..
         } = self.progress;
         state.position = position;
         checkpointer.restore(started_checkpoint, complete_checkpoint);
         // If rank 0 was replaced, it lacks the tables of the best model, so tracking may restart.
-        early_stopping.restore(BestModel { best, test_checksum, tables: self.best_tables }, has_tables);
+        early_stopping.restore(
+            BestModel { best, test_checksum, first_objective, tables: self.best_tables },
+            has_tables,
+        );
         for (lane, (number, (saved, is_copy))) in state.lanes.iter_mut().zip(self.lanes) {
             if lane.number != number {
                 return Err(Error::Damaged(format!(
