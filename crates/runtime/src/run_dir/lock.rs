@@ -69,8 +69,8 @@ pub(super) fn acquire(
             if has_model && !has_checkpoint && !control.has_claimed(path) {
                 return Err(Error::Usage(format!(
                     "cannot resume: the run in {store} has finished and saved its model, but has no checkpoint. To train \
-                     further, choose another directory with --out. A run ends with a checkpoint if it starts with --resume or \
-                     --checkpoint-epochs"
+                     further, choose another directory with --out. A run ends with a checkpoint if it starts with \
+                     --checkpoint-epochs, or with --resume unless --checkpoint-seconds is 0"
                 )));
             }
         }

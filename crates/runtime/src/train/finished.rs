@@ -7,13 +7,15 @@ use super::signature::{differing_options, names_files};
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::distributed::Manifest;
 use dunlin::run::Run;
+use dunlin::table::io::MODEL;
 use dunlin::{Error, Result};
 use dunlin_store::RunReader;
 
 /// Returns whether the directory of `run` has a model from the same options and, as far as this host can tell, the same files.
 pub(super) fn has_result(run: &Run) -> Result<bool> {
     let Some(out) = &run.out else { return Ok(false) };
-    if !RunReader::open(out)?.contains("model.json")? {
+    let files = RunReader::open(out)?.files("model.json")?;
+    if files.size("model.json")?.is_none() || files.size(MODEL)?.is_none() {
         return Ok(false);
     }
     let RunMetadata { run: saved, train_manifest, test_manifest, .. } =
