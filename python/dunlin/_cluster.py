@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ._core import LabeledInput, TestData
 #: A function that receives each evaluation as JSON and returns true to stop training.
 JsonCallback = Callable[[str], bool]
-#: A model, and the `_checksum` of the data that rank 0 has passed.
+#: A model, and the `_data_checksum` of rank 0, or 0 if it has none.
 _Delivery = tuple[_core.Trained, int]
 
 #: The CLI argument that makes a rank use the training data of rank 0.
@@ -211,8 +211,19 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
     return _Slurm(int(count), out, resume)
 
 
+def _data_checksum(train: LabeledInput) -> int | None:
+    """Returns a checksum of the training data, or `None` if it names files that this host may lack.
+
+    Files count by their size, because their paths may differ between hosts.
+    """
+    if not isinstance(train[0], str):
+        return _checksum(train)
+    names = train[0].split("\n")
+    return _checksum(list(map(os.path.getsize, names))) if all(map(os.path.isfile, names)) else None
+
+
 def _checksum(data: object) -> int:
-    """Returns a checksum of converted training data, which consists of containers, arrays and plain values."""
+    """Returns a checksum of nested containers of arrays and plain values."""
     if isinstance(data, np.ndarray):
         return _core.hash_bytes(np.ascontiguousarray(data).reshape(-1).view(np.uint8))
     if isinstance(data, dict):
@@ -250,7 +261,7 @@ class _Env(Cluster):
     ) -> _core.Trained:
         if self._rank == 0:
             with self._reporting_failure():
-                checksum = _checksum(train)
+                checksum = _data_checksum(train) or 0
                 trained = super().fit(options, train, test, watch, verbose)
             self._broadcast((trained, checksum), _SEND_TIMEOUT)
             return trained
@@ -265,7 +276,7 @@ class _Env(Cluster):
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
         trained, checksum = self._receive_model()
-        if checksum != _checksum(train):
+        if checksum and _data_checksum(train) not in (None, checksum):
             warn(
                 f"rank {self._rank} has passed other training data than rank 0, but only that of rank 0 was used; to "
                 "train on the shares of all ranks, wrap each in dunlin.Partitions"

@@ -71,7 +71,7 @@ class Partitions:
 def _warn_if_empty(index: int, batches: Iterator[Any]) -> Iterator[Any]:
     """Yields the `batches` of a partition. If there are none, they have probably been read already."""
     is_empty = True
-    for batch in batches:
+    for batch in _record_batches(batches):
         is_empty = False
         yield batch
     if is_empty:

@@ -134,7 +134,9 @@ MISTAKES_SCRIPT = """
 import os, sys, warnings, dunlin, pyarrow as pa
 rank = int(os.environ["RANK"])
 table = pa.table({"x": [float(rank // 2)] * 10, "name": ["a", "b"] * 5})
-for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank == 1 else [table])), table):
+with open(name := f"rows{rank}.csv", "w") as file:
+    file.write("x,name\\n" + "1,a\\n2,b\\n" * (5 + rank // 2))
+for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank == 1 else [table])), table, name):
     options = {"label": "none", "categorical": ["name"], "set": {"clusters": 1}}
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -147,10 +149,10 @@ for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank ==
 
 def test_duplicated_and_omitted_rows_are_reported():
     for rank, (errors, _) in enumerate(run_ranks("", MISTAKES_SCRIPT)):
-        duplicated, exhausted, plain = errors.splitlines()
+        duplicated, exhausted, *plain = errors.splitlines()
         assert "ranks 0 and 1 both supply partition 7" in duplicated
         assert ("partition 1 is empty or has already been read" in exhausted) == (rank == 1)
-        assert ("other training data than rank 0" in plain) == (rank == 2)
+        assert ["other training data than rank 0" in line for line in plain] == [rank == 2] * 2
 
 
 #: Each rank has its own directory, and that of rank 2 has no part.
