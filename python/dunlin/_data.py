@@ -15,7 +15,7 @@ from ._ids import UNKNOWN, Ids, as_ids  # Pickles of earlier releases refer to `
 from ._messages import Code, literal, warn
 from ._partitions import is_distributed
 from ._paths import input_path
-from ._tables import Column, column_names, to_text
+from ._tables import Column, class_name, column_names
 
 #: The reading options that do not apply to data in memory.
 _FILE_OPTIONS = {"format", "encoding", "header", "zero_based", "vocabulary", "documents", "hash-bits"}
@@ -327,7 +327,7 @@ class Reader:
 
     def typed_classes(self, classes: list[Any]) -> list[Any]:
         """Returns the classes of a model with the values and types that they had in the training table."""
-        values = {to_text(value).strip(): value for value in self.label_values}
+        values = {class_name(value): value for value in self.label_values}
         return [values.get(str(name), name) for name in classes]
 
     def class_weight(self, weights: Any) -> Any:
@@ -341,7 +341,7 @@ class Reader:
         weights = {
             int(k) if isinstance(k, integer_like) and k == int(k) else k: weight for k, weight in weights.items()
         }
-        texts = {value: to_text(value) for value in self.label_values}
+        texts = {value: class_name(value) for value in self.label_values}
         indices = {label: index for index, label in enumerate(self.classes or [])}
         for name in weights:
             if indices and str(name) not in indices:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ._tables import to_text
+from ._tables import class_name
 
-#: The types by their stored names, with the inverse of `to_text` for each. Subclasses come first.
+#: The types by their stored names, with the inverse of `class_name` for each. Subclasses come first.
 _TYPES: dict[str, tuple[type, Callable[[str], Any]]] = {
     "bool": (bool, lambda text: bool(("False", "True").index(text))),
     "datetime": (datetime.datetime, datetime.datetime.fromisoformat),
@@ -24,7 +24,7 @@ def name_of(labels: Sequence[Any]) -> str | None:
     """Returns the name of the type of all `labels`, unless they are strings or plain numbers, or cannot be restored."""
     for name, (kind, _) in _TYPES.items():
         if labels and all(isinstance(label, kind) for label in labels):
-            return name if restore(list(map(to_text, labels)), name) == tuple(labels) else None
+            return name if restore(list(map(class_name, labels)), name) == tuple(labels) else None
     return None
 
 

@@ -208,6 +208,11 @@ def _to_field(value: Any) -> str | float:
     return to_text(value)
 
 
+def class_name(label: Any) -> str:
+    """Returns the name that the table reader gives the class of `label`."""
+    return to_text(_to_field(label)).strip()
+
+
 def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
     """Returns the index of each value, or -1 if it is missing, and the distinct values."""
     source = _decode_dictionary(source)
