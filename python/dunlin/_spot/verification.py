@@ -273,7 +273,9 @@ class _Reference:
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
         if not isfinite(self.step.loss):
-            findings.skip_reasons.append(f"the loss of the compared batch is {self.step.loss}")
+            findings.skip_reasons.append(
+                f"the loss of the compared batch is {self.step.loss}, as it is if the first samples have no labels"
+            )
             return None
         try:
             mismatch = self.mismatch(sizes, findings.policy, findings)
