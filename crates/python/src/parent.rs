@@ -87,8 +87,8 @@ impl ParentModel {
 /// Makes the model at `source` the current version of the registry `target`, and returns that version as JSON.
 #[pyfunction]
 pub(crate) fn promote(py: Python, source: PathBuf, target: PathBuf, warn: &Bound<PyAny>) -> PyResult<String> {
-    if let Some(warning) = py.detach(|| RunState::read(&source).ok()?.outdated_model_warning()) {
-        warn.call1((format!("{}: {warning}", source.display()),))?;
+    if let Some(warning) = py.detach(|| RunState::outdated_model_warning(&source)) {
+        warn.call1((warning,))?;
     }
     Ok(json!(py.detach(|| registry::promote(&source, &target, MODELS)).map_err(to_py_err)?).to_string())
 }

@@ -434,15 +434,24 @@ impl RunState {
         warnings.extend(self.snapshots.iter().find(|snapshot| snapshot.is_known_invalid()).map(|snapshot| {
             format!("{EVENTS}: skipped invalid worker timings, starting at epoch {}", snapshot.at.epochs)
         }));
-        warnings.extend(self.outdated_model_warning());
+        warnings.extend(self.describe_outdated_model());
         warnings
     }
 
     /// Returns a warning if the saved model is older than the metrics, because a resumed run is active or has failed.
-    pub fn outdated_model_warning(&self) -> Option<String> {
+    fn describe_outdated_model(&self) -> Option<String> {
         let epochs = self.saved_epochs.filter(|_| !matches!(self.status, Status::Ended(_)))?;
         Some(format!(
             "the saved model and its evaluation date from epoch {epochs}, because the resumed run has not saved its own"
+        ))
+    }
+
+    /// Returns a warning if a resume has outdated the model in `directory`. A model without an event log gets none.
+    pub fn outdated_model_warning(directory: &Path) -> Option<String> {
+        Some(format!(
+            "{}: {}",
+            directory.display(),
+            RunState::read(directory).ok()?.describe_outdated_model()?
         ))
     }
 }

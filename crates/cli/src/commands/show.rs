@@ -52,9 +52,8 @@ impl Show {
 
 /// Warns if the model in the run directory `run` is older than the metrics that `show` reports.
 pub(super) fn warn_about_outdated_model(run: &Path) {
-    // A model may have no event log.
-    if let Some(warning) = RunState::read(run).ok().and_then(|state| state.outdated_model_warning()) {
-        log_line(&format!("dunlin: warning: {}: {warning}", run.display()));
+    if let Some(warning) = RunState::outdated_model_warning(run) {
+        log_line(&format!("dunlin: warning: {warning}"));
     }
 }
 
