@@ -107,7 +107,7 @@ impl RunDir {
         previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
         let (writer, events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
-        let manifests = control.validation().loading_mode.clone().and_then(LoadingMode::into_manifests);
+        let mode = control.has_election().then(|| control.validation().loading_mode.clone()).flatten();
         let test_files = source.test_files();
         if had_previous_run && test_files > 0 {
             warn_about_lost_test_files(path, run, test_files);
@@ -118,7 +118,7 @@ impl RunDir {
             fingerprint,
             training_pairs: source.training_pairs(),
             test_files,
-            manifests: manifests.filter(|_| control.has_election()),
+            manifests: mode.and_then(LoadingMode::into_manifests),
             events,
             model: None,
             evaluation: None,
