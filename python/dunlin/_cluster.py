@@ -211,15 +211,15 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
     return _Slurm(int(count), out, resume)
 
 
-def _data_checksum(train: LabeledInput) -> int | None:
-    """Returns a checksum of the training data, or `None` if it names files that this host may lack.
+def _data_checksum(train: LabeledInput) -> int:
+    """Returns a checksum of the training data, or 0 if it names files that this host may lack.
 
     Files count by their size, because their paths may differ between hosts.
     """
     if not isinstance(train[0], str):
         return _checksum(train)
     names = train[0].split("\n")
-    return _checksum(list(map(os.path.getsize, names))) if all(map(os.path.isfile, names)) else None
+    return _checksum(list(map(os.path.getsize, names))) if all(map(os.path.isfile, names)) else 0
 
 
 def _checksum(data: object) -> int:
@@ -261,7 +261,7 @@ class _Env(Cluster):
     ) -> _core.Trained:
         if self._rank == 0:
             with self._reporting_failure():
-                checksum = _data_checksum(train) or 0
+                checksum = _data_checksum(train)
                 trained = super().fit(options, train, test, watch, verbose)
             self._broadcast((trained, checksum), _SEND_TIMEOUT)
             return trained
@@ -276,7 +276,7 @@ class _Env(Cluster):
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
         trained, checksum = self._receive_model()
-        if checksum and _data_checksum(train) not in (None, checksum):
+        if checksum and _data_checksum(train) not in (0, checksum):
             warn(
                 f"rank {self._rank} has passed other training data than rank 0, but only that of rank 0 was used; to "
                 "train on the shares of all ranks, wrap each in dunlin.Partitions"
