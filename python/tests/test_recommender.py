@@ -155,7 +155,7 @@ def test_lists_of_the_wrong_length_are_rejected(recommender):
         recommender.evaluate([0], ["film 0", "film 1"])
 
 
-def test_models_that_differ_only_in_their_ids_are_told_apart(recommender, ratings, tmp_path):
+def test_models_that_differ_only_in_their_ids_are_distinguished(recommender, ratings, tmp_path):
     shifted = dunlin.Recommender(factors=8).fit(ratings[0] + 1000, *ratings[1:])
     for name in ("a", "b"):
         recommender.save(tmp_path / name)

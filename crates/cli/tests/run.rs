@@ -123,8 +123,17 @@ fn surviving_hosts_resume_after_the_leader_host_fails_even_if_the_parent_is_no_l
         dir.run_line(&format!("promote v{seed} registry")).assert_exit(0);
     };
     promote(1);
-    let mut running =
-        lose_first_host(&dir, &format!(" --from {}", dir.path("registry").display()), || promote(2));
+    let parent = format!(" --from {}", dir.path("registry").display());
+    assert_fails_over(lose_first_host(&dir, &parent, || promote(2)));
+}
+
+#[test]
+fn surviving_hosts_resume_after_the_leader_host_fails() {
+    assert_fails_over(lose_first_host(&test_dir(), "", || ()));
+}
+
+/// Asserts that the other hosts resume from the last downloaded checkpoint.
+fn assert_fails_over(mut running: RunningProcess) {
     running.wait_for_stderr("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
     running.wait_for_stderr("hosts.txt 2 workers");
     running.signal(Signal::INT);
