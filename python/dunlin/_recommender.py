@@ -278,25 +278,22 @@ class Recommender:
 
     def save(self, path: str | PathLike[str]) -> None:
         """Saves the recommender to a directory for `load`. The CLI can also read the model in it."""
-        # Imported lazily, because they are slow to import and rarely needed.
-        import tempfile
-        import zipfile
+        import zipfile  # Imported lazily, because it is slow to import and rarely needed.
 
         path = local_path(path, "path")
         (users, items), (starts, seen) = self._ids(), self._seen_items()
         arrays: dict[str, Any] = {"starts": starts, "seen": seen}
         arrays |= encode_ids("users", users.known) | encode_ids("items", items.known)
         settings = json.dumps({name: np.asarray(getattr(self, name)).item() for name in _SETTINGS})
-        os.makedirs(path, exist_ok=True)
-        # Write these files first, so that a failure leaves an earlier recommender intact.
-        with tempfile.TemporaryDirectory(prefix=".dunlin-", dir=path) as draft:
+
+        def add_files(draft: PathLike[str], checksums: dict[str, str]) -> None:
             np.savez(os.path.join(draft, _ARRAYS_FILE), allow_pickle=False, **arrays)
+            with zipfile.ZipFile(os.path.join(draft, _ARRAYS_FILE), "a") as archive:
+                archive.writestr(_CHECKSUMS, json.dumps(checksums, sort_keys=True))
             with open(os.path.join(draft, _SETTINGS_FILE), "w") as file:
                 file.write(settings)
-            with zipfile.ZipFile(os.path.join(draft, _ARRAYS_FILE), "a") as archive:
-                archive.writestr(_CHECKSUMS, json.dumps(self._model._core.save(path), sort_keys=True))
-            for name in _core.RECOMMENDER_FILES:
-                os.replace(os.path.join(draft, name), os.path.join(path, name))
+
+        self._model._core.save(path, add_files)
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
         """Writes a local ONNX file that scores pairs of a user and an item, as `predict` does."""

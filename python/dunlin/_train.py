@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -131,12 +131,7 @@ class Model:
 
     def save(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local directory that `load` and the CLI can read. It must not hold another run."""
-        path = local_path(path, "path")
-        previous = _stored_checksums(path)
-        if not previous.items() <= self._core.save(path).items():
-            for name in _core.RECOMMENDER_FILES:
-                with suppress(FileNotFoundError):
-                    os.remove(os.path.join(path, name))
+        self._core.save(local_path(path, "path"))
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local ONNX file, with its imputation, standardization and category encoding.
@@ -145,14 +140,6 @@ class Model:
         """
         with python_errors("model.export_onnx", [str(path)], {}):
             self._core.export_onnx(local_path(path, "path"))
-
-
-def _stored_checksums(directory: str) -> dict[str, str]:
-    """Returns the checksums of the model in `directory`. Earlier releases stored fewer."""
-    with suppress(OSError, ValueError), open(os.path.join(directory, "model.json"), "rb") as file:
-        card = json.load(file)
-        return {key: card[key] for key in ("xxh3", "names_xxh3") if key in card}
-    return {}
 
 
 def load(path: str | PathLike[str]) -> Model:

@@ -19,7 +19,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The contents of a pickled model: its files by name, and the run record.
@@ -126,9 +126,18 @@ impl TrainedModel {
         py.detach(|| dunlin::checkpoint::try_last(&path)).map_err(to_py_err)
     }
 
-    /// Writes the model, and returns the checksums in its `model.json`.
-    fn save(&self, py: Python, path: PathBuf) -> PyResult<HashMap<&'static str, String>> {
-        py.detach(|| self.saved_model.replace(&path, MODELS)).map(by_key).map_err(to_py_err)
+    /// Writes the model. `add_files` is called with a temporary directory for further files, and with the checksums in
+    /// `model.json`.
+    #[pyo3(signature = (path, add_files=None))]
+    fn save(&self, py: Python, path: PathBuf, add_files: Option<Py<PyAny>>) -> PyResult<()> {
+        let mut exception = None;
+        let call = |draft: &Path, checksums| {
+            let Some(add_files) = add_files else { return Ok(()) };
+            exception = Python::attach(|py| add_files.call1(py, (draft, by_key(checksums)))).err();
+            exception.as_ref().map_or(Ok(()), |exception| Err(Error::Usage(exception.to_string())))
+        };
+        let result = py.detach(|| self.saved_model.replace(&path, MODELS, call));
+        result.map_err(|error| exception.unwrap_or_else(|| to_py_err(error)))
     }
 
     /// Returns the contents of a file in the directory from which the model was loaded, if it exists.

@@ -43,12 +43,19 @@ impl Model {
     /// Returns the names of the files in the run directory `out` that would describe an earlier model if the model in
     /// `draft` were moved there.
     pub fn outdated_run_files(&self, out: &Path, draft: &Path) -> Vec<&'static str> {
+        let evaluation = Some(RunEvaluation::FILE).filter(is_outdated(out, draft));
         let mut names = self.outdated_exports(out, draft);
-        let [earlier, new] = [out, draft].map(Checksums::read);
-        let recommender_files = RECOMMENDER_FILES.into_iter().filter(|_| earlier != new);
-        names.extend(recommender_files.chain([RunEvaluation::FILE]).filter(is_outdated(out, draft)));
+        names.extend(outdated_recommender_files(out, draft).chain(evaluation));
         names
     }
+}
+
+/// Returns the names of the recommender's files in `out` that belong to another model than the one in `draft`, and
+/// that `draft` does not replace.
+pub(super) fn outdated_recommender_files(out: &Path, draft: &Path) -> impl Iterator<Item = &'static str> {
+    let checksums = Checksums::read(out).zip(Checksums::read(draft));
+    let is_same_model = checksums.is_some_and(|(earlier, new)| earlier.identifies(&new));
+    RECOMMENDER_FILES.into_iter().filter(move |_| !is_same_model).filter(is_outdated(out, draft))
 }
 
 /// Returns a test for the names of the files that are in `out`, but not in `draft`.

@@ -1,5 +1,6 @@
 //! Trained models: their file format, saving, loading and inference.
 
+use super::exports::outdated_recommender_files;
 use super::exports::{self, Tables};
 use super::{DynAlgorithm, Metrics, Model, Predictions, registry, tables};
 use crate::algorithm::metadata::Predicted;
@@ -139,6 +140,11 @@ impl Checksums {
     pub(super) fn read(directory: &Path) -> Option<Checksums> {
         serde_json::from_slice(&std::fs::read(directory.join(CARD)).ok()?).ok()
     }
+
+    /// Returns whether these checksums, which may be from an earlier release, identify the model with the `new` ones.
+    pub(super) fn identifies(&self, new: &Checksums) -> bool {
+        self.xxh3 == new.xxh3 && (self.names_xxh3.is_none() || self.names_xxh3 == new.names_xxh3)
+    }
 }
 
 /// A trained model, stored as `model.json` (the card), `names.json` (original IDs) and `model.safetensors`.
@@ -263,15 +269,22 @@ impl SavedModel {
     /// # Errors
     /// Returns [`Error::Io`] naming the path, or [`Error::Usage`] if `out` is a registry or the run directory of another model.
     pub fn save(&self, out: &Path) -> Result<()> {
-        self.replace(out, &[self.algorithm.model()]).map(drop)
+        self.replace(out, &[self.algorithm.model()], |_, _| Ok(()))
     }
 
-    /// Works like [`SavedModel::save`], and returns the checksums of the files that it has written. If the earlier model
-    /// is one of `models`, its other exports are removed.
+    /// Works like [`SavedModel::save`]. If the earlier model is one of `models`, its other exports are removed.
+    ///
+    /// `add_files` receives a temporary directory with the new files, and their checksums. What it writes there is
+    /// moved to `out` together with them.
     ///
     /// # Errors
-    /// Returns the errors of [`SavedModel::save`].
-    pub fn replace(&self, out: &Path, models: &[Model]) -> Result<Checksums> {
+    /// Returns the errors of [`SavedModel::save`] and of `add_files`.
+    pub fn replace(
+        &self,
+        out: &Path,
+        models: &[Model],
+        add_files: impl FnOnce(&Path, Checksums) -> Result<()>,
+    ) -> Result<()> {
         crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
         registry::check_not_registry(out)?;
@@ -292,13 +305,15 @@ impl SavedModel {
             Some(&self.params),
             Some(&*self.algorithm),
         )?;
+        add_files(draft.path(), checksums)?;
         let _lock = lock_directory(out).map_err(io::cannot_write(out))?;
         let earlier = Card::read(out, models).ok();
         let earlier = earlier.and_then(|card| models.iter().find(|model| model.name == card.model));
-        for name in earlier.iter().flat_map(|model| model.outdated_exports(out, draft.path())) {
+        let exports = earlier.iter().flat_map(|model| model.outdated_exports(out, draft.path()));
+        for name in exports.chain(outdated_recommender_files(out, draft.path())) {
             std::fs::remove_file(out.join(name)).map_err(io::cannot_write(out))?;
         }
-        move_files(draft.path(), out, CARD).map(|()| checksums)
+        move_files(draft.path(), out, CARD)
     }
 
     /// Returns the checksums of the files from which this model was loaded.
