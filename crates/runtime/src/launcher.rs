@@ -5,9 +5,11 @@
 //! `run --beneath PID -- COMMAND`. The executable must handle these arguments by calling [`exec_child`],
 //! which ensures that the child does not outlive its launcher.
 
+mod arguments;
 pub mod local;
 mod process;
 pub mod spot;
 pub mod ssh;
 
+pub use arguments::{Resolver, add_run_file_output};
 pub use process::exec_child;

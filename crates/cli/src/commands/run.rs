@@ -125,7 +125,7 @@ impl RunCommand {
         }
         let mut arguments = self.command[usize::from(self.command[0] == "dunlin")..].to_vec();
         let cluster = RemoteCluster::read(hosts, self.remote.options())?;
-        add_run_file_output(&mut arguments)?;
+        launcher::add_run_file_output(&mut arguments, &resolve_train_arguments)?;
         let flags = parse_train_flags(&arguments)?;
         let mut job = RemoteJob::new(arguments);
         job.is_elastic = matches!(flags.elastic.as_deref(), None | Some("auto"));
@@ -183,9 +183,9 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
 /// Returns the options that a `train` command omits, and that it would take from the run in its `--out` if it were resumed.
 /// Any error is left to the command itself.
 pub(super) fn inherited_options(arguments: &[String]) -> Option<String> {
-    let flags = parse_train_flags(arguments).ok().filter(|flags| !flags.resume)?;
-    let resumed = TrainFlags { resume: true, ..flags.clone() };
-    let saved = resumed.saved_run().ok()??;
+    let flags = parse_train_flags(arguments).ok().filter(|flags| !flags.resume)?.merged().ok()?;
+    let saved = TrainFlags { resume: true, ..flags.clone() }.saved_run().ok()??;
+    let resumed = flags.clone().with_options_of(&saved);
     // The defaults of the lanes and blocks depend on the cluster, and a registry may have a newer parent.
     let resolve = |flags: TrainFlags| {
         let (lanes, blocks) = (flags.lanes.or(Some(saved.lanes)), flags.blocks.or(Some(saved.read.blocks)));
@@ -193,20 +193,4 @@ pub(super) fn inherited_options(arguments: &[String]) -> Option<String> {
         check_locally(TrainFlags { lanes, blocks, from, workers: Some(saved.workers), ..flags }).ok()
     };
     differing_options(&resolve(resumed)?, &resolve(flags)?)
-}
-
-/// Appends `--out` and `--resume` to `arguments` if only the run file sets them, because launchers read only the flags.
-pub(super) fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
-    if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
-        return Ok(());
-    }
-    let flags = parse_train_flags(arguments)?;
-    let run = check_locally(flags.clone())?;
-    if let (None, Some(out)) = (flags.out, run.out) {
-        arguments.push(format!("--out={}", out.display()));
-    }
-    if run.resume && !flags.resume {
-        arguments.push("--resume".into());
-    }
-    Ok(())
 }

@@ -32,11 +32,16 @@ impl TrainFlags {
     }
 
     /// With `--resume`, fills in omitted flags from the run in `--out`.
-    pub(crate) fn with_saved_run(mut self) -> Result<TrainFlags> {
+    pub(crate) fn with_saved_run(self) -> Result<TrainFlags> {
         let Some(run) = self.saved_run()? else { return Ok(self) };
+        Ok(self.with_options_of(&run))
+    }
+
+    /// Fills in omitted flags from `run`.
+    pub(crate) fn with_options_of(mut self, run: &Run) -> TrainFlags {
         // The run keeps the version that it started from, even if another has been promoted since.
         self.from.take_if(|from| run.parent().is_some_and(|parent| registry::has_parent(from, &parent)));
-        Ok(match &self.model {
+        match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
             // The same command may have started this run, and chosen one worker.
             _ if run.lanes == 1
@@ -46,10 +51,10 @@ impl TrainFlags {
                     log_line("dunlin: using one worker, because the run has one lane");
                 }
                 let flags = TrainFlags { workers: None, ..self };
-                saved_flags(&run, &flags).overridden_by(&flags)
+                saved_flags(run, &flags).overridden_by(&flags)
             }
-            _ => saved_flags(&run, &self).overridden_by(&self),
-        })
+            _ => saved_flags(run, &self).overridden_by(&self),
+        }
     }
 }
 

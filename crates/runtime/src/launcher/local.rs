@@ -3,6 +3,7 @@
 
 mod leader;
 
+use super::arguments::train_arguments;
 use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports, is_suspended};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
@@ -301,7 +302,7 @@ impl LocalLauncher {
     }
 
     fn is_built_in_model(&self) -> bool {
-        self.command.iter().find(|word| *word != "dunlin").is_some_and(|word| word == "train")
+        train_arguments(&self.command).is_some()
     }
 
     /// Returns whether the run survives the failure of rank 0.

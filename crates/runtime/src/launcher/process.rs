@@ -120,16 +120,6 @@ pub(super) fn is_suspended(child: &Child) -> bool {
     matches!(waitid(WaitId::Pid(Pid::from_child(child)), options), Ok(Some(_)))
 }
 
-/// Returns the value of `flag` in `command`, written as `--flag value` or `--flag=value`.
-pub(super) fn flag_value(command: &[String], flag: &str) -> Option<String> {
-    let index =
-        command.iter().position(|argument| argument == flag || argument.starts_with(&format!("{flag}=")))?;
-    match command[index].split_once('=') {
-        Some((_, value)) => Some(value.into()),
-        None => command.get(index + 1).cloned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

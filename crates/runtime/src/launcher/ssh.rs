@@ -35,7 +35,8 @@ pub use shell::{DEFAULT_SSH_COMMAND, Ssh};
 pub use status::JobStatus;
 
 use crate::console::log_line;
-use crate::launcher::process::{current_executable, flag_value};
+use crate::launcher::arguments::{Resolver, flag_value};
+use crate::launcher::process::current_executable;
 use crate::output_paths::check_directory;
 use crate::run_dir::origin::Origin;
 use crate::run_dir::{check_no_foreign_files, contains_run};
@@ -53,9 +54,6 @@ use layout::Layout;
 use record::JobRecord;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-
-/// A function that parses and validates the arguments of a `train` command.
-pub type Resolver<'a> = &'a dyn Fn(&[String]) -> Result<Run>;
 
 /// A `train` command to run on remote hosts, with the options in it that the launcher needs to know.
 #[derive(Clone, Debug, Serialize, Deserialize)]

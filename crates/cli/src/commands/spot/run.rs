@@ -1,6 +1,6 @@
 //! `dunlin spot run`: supervises the processes of a run on a spot instance.
 
-use crate::commands::run::{add_run_file_output, exit_with, inherited_options};
+use crate::commands::run::{exit_with, inherited_options, resolve_train_arguments};
 use crate::commands::ui::DashboardFlag;
 use dunlin::{Error, Result};
 use dunlin_runtime::console::log_line;
@@ -109,13 +109,15 @@ fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
 }
 
 impl Run {
-    pub(crate) fn run(mut self) -> Result<()> {
-        let mut arguments = self.command.split_off(usize::from(self.command.starts_with(&["dunlin".into()])));
-        if arguments.first().is_some_and(|word| word == "train") {
-            prepare_train_arguments(&mut arguments)?;
-        }
-        self.command.extend(arguments);
+    pub(crate) fn run(self) -> Result<()> {
         let mut launcher = SpotLauncher::new(self.command);
+        launcher.read_run_file(&resolve_train_arguments)?;
+        if let Some(options) = launcher.train_arguments().and_then(inherited_options) {
+            log_line(&format!(
+                "dunlin: warning: the run in --out keeps its own values of {options}, which this command omits; to use \
+                 the defaults, choose another directory"
+            ));
+        }
         if self.workers != "auto" {
             let invalid = |_| {
                 Error::Usage(format!(
@@ -145,18 +147,4 @@ impl Run {
         launcher.seed = self.seed;
         exit_with(self.dashboard.serve_during(|| launcher.run())?)
     }
-}
-
-/// Adds the run directory of a run file to a `train` command, and warns about the options that resuming it would restore.
-fn prepare_train_arguments(arguments: &mut Vec<String>) -> Result<()> {
-    if !arguments.iter().any(|word| word.starts_with("--out")) {
-        add_run_file_output(arguments)?;
-    }
-    if let Some(options) = inherited_options(arguments) {
-        log_line(&format!(
-            "dunlin: warning: the run in --out keeps its own values of {options}, which this command omits; to use the \
-             defaults, choose another directory"
-        ));
-    }
-    Ok(())
 }

@@ -4,7 +4,7 @@ use super::SpotLauncher;
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::election::{ADVERTISE_VARIABLE, Coordinator, Elector, Signature, Verdict};
-use crate::launcher::process::flag_value;
+use crate::launcher::arguments::flag_value;
 use crate::timeouts::Timeouts;
 use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
 use dunlin::table::io::checksum;

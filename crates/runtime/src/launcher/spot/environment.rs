@@ -3,7 +3,7 @@
 use super::SpotLauncher;
 use crate::console::log_line;
 use crate::election::Coordinator;
-use crate::launcher::process::flag_value;
+use crate::launcher::arguments::{Resolver, add_run_file_output, flag_value, train_arguments};
 use crate::run_dir::contains_run;
 use crate::spot_inputs::read_prices;
 use dunlin::comm::time::unix_time;
@@ -32,13 +32,25 @@ const DEFAULT_VARIABLES: [(&str, &str); 5] = [
 pub(super) const FINISHED_VARIABLE: &str = "DUNLIN_SPOT_FINISHED";
 
 impl SpotLauncher {
+    /// Returns the command from the word `train` on, if it is `dunlin train`.
+    pub fn train_arguments(&self) -> Option<&[String]> {
+        train_arguments(&self.command)
+    }
+
     /// Returns whether the command is `dunlin train`.
     pub(super) fn is_built_in_model(&self) -> bool {
-        self.command
-            .iter()
-            .take(2)
-            .find(|argument| *argument != "dunlin")
-            .is_some_and(|argument| argument == "train")
+        self.train_arguments().is_some()
+    }
+
+    /// Takes the run directory from the command's run file, unless `--out` is given.
+    ///
+    /// # Errors
+    /// Returns the error of `resolve`.
+    pub fn read_run_file(&mut self, resolve: Resolver<'_>) -> Result<()> {
+        match flag_value(&self.command, "--out") {
+            Some(_) => Ok(()),
+            None => add_run_file_output(&mut self.command, resolve),
+        }
     }
 
     /// Returns the `dunlin train` command for up to `max_workers` workers that rendezvous at `rendezvous`.
