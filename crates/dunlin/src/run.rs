@@ -10,8 +10,7 @@ mod stragglers;
 mod validate;
 
 pub use early_stopping::{Keep, Patience};
-pub(crate) use parent::model_settings;
-pub use parent::{PARENT_KEY, ParentId, RatingsOrigin};
+pub use parent::{PARENT_KEY, ParentId, RatingsOrigin, model_settings};
 pub use stragglers::Slow;
 pub use validate::parse_bandwidth;
 

@@ -109,12 +109,12 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
-    /// Returns whether `source` selects these files on this host, without reading them, or `None` if it selects none.
+    /// Returns whether `source` selects these files on this host, without reading them. So does one that selects nothing here.
     /// If the hosts held different parts, any of the files suffice, and they may have been copied again.
     ///
     /// # Errors
     /// Returns an error if `source` cannot be listed.
-    pub fn matches(&self, source: &str) -> Result<Option<bool>> {
+    pub fn matches(&self, source: &str) -> Result<bool> {
         let mut local = try_list_local(source)?.unwrap_or_default();
         local.retain(|file| file.metadata.bytes > 0);
         let known: HashMap<_, _> =
@@ -125,7 +125,7 @@ impl Manifest {
                 .is_some_and(|versions| self.is_divided || versions.contains(&metadata.version))
         };
         let is_complete = self.is_divided || local.len() == self.files.len();
-        Ok((!local.is_empty()).then(|| is_complete && local.iter().all(is_known)))
+        Ok(local.is_empty() || is_complete && local.iter().all(is_known))
     }
 
     /// Returns whether a file has this name.
@@ -529,7 +529,7 @@ mod tests {
         ["a.csv", "b.csv"].into_iter().for_each(|name| std::fs::write(path(name), "1,2\n").unwrap());
         let whole = FileSet::list_on_this_host(source).unwrap().manifest();
         let divided = Manifest { is_divided: true, ..whole.clone() };
-        let matches = || [&whole, &divided].map(|manifest| manifest.matches(source).unwrap().unwrap());
+        let matches = || [&whole, &divided].map(|manifest| manifest.matches(source).unwrap());
         assert_eq!(matches(), [true, true]);
         std::fs::rename(path("b.csv"), path(".b")).unwrap();
         assert_eq!(matches(), [false, true]);

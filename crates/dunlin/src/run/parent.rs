@@ -66,7 +66,7 @@ impl Run {
 }
 
 /// Returns `settings` without the reference to a parent.
-pub(crate) fn model_settings(settings: &Value) -> Value {
+pub fn model_settings(settings: &Value) -> Value {
     let mut settings = settings.clone();
     if let Some(settings) = settings.as_object_mut() {
         settings.retain(|key, _| key != PARENT_KEY);

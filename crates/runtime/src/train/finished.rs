@@ -31,7 +31,8 @@ pub(super) fn has_result(run: &Run) -> Result<bool> {
 }
 
 /// Returns whether `source` still has the data that `saved_source` had. A host without any of it can compare only the names.
+/// Objects are listed here although the signature has their versions, because it omits a source whose listing fails.
 fn is_unchanged(source: &str, saved_source: &str, manifest: Option<Manifest>) -> bool {
-    let matches = || manifest.unwrap_or_default().matches(source).is_ok_and(|matches| matches != Some(false));
+    let matches = || manifest.unwrap_or_default().matches(source).unwrap_or(false);
     source == saved_source && (names_files(source) || matches())
 }

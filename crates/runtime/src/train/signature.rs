@@ -4,7 +4,7 @@ use super::input_files::checksum_of_input;
 use crate::election::Signature;
 use dunlin::Result;
 use dunlin::data::{object_versions, source_files};
-use dunlin::run::{PARENT_KEY, Run};
+use dunlin::run::{Run, model_settings};
 use dunlin::util::location::{is_remote, is_stdin_or_builtin};
 use serde_json::json;
 use std::path::Path;
@@ -42,9 +42,7 @@ impl Signature {
         ] {
             signature.insert(name, &value);
         }
-        for (name, value) in
-            run.settings.as_object().into_iter().flatten().filter(|(name, _)| *name != PARENT_KEY)
-        {
+        for (name, value) in model_settings(&run.settings).as_object().into_iter().flatten() {
             signature.insert(&format!("--set {name}"), value);
         }
         signature
