@@ -15,17 +15,19 @@ use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};
 use crate::run::event::Event;
 use crate::{Error, Result, Sums};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
 const DIVERGENCE_FACTOR: f64 = 1e3;
 
 /// What later evaluations are compared with: the best one so far with, on rank 0, its serialized tables, and the first one.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct BestModel {
     pub(super) best: Option<Best>,
     /// The checksum of the test data of that evaluation, if the run can be resumed.
     pub(super) test_checksum: Option<u64>,
+    #[serde(skip)]
     pub(super) tables: Option<Arc<Vec<u8>>>,
     /// The training objective at the first evaluation, by which divergence is detected.
     pub(super) first_objective: Option<f64>,

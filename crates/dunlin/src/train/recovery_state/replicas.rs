@@ -9,7 +9,6 @@
 use crate::checkpoint::{self, LaneState, Position};
 use crate::placement::Placement;
 use crate::run::Run;
-use crate::run::best_model::Best;
 use crate::strategy::{LaneProgress, StrategySpec};
 use crate::train::checkpointing::Checkpointer;
 use crate::train::early_stopping::{BestModel, EarlyStopping};
@@ -24,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A worker's record of the progress of an aborted run.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct RunProgress {
     /// The last fully processed synchronization point.
     position: Position,
@@ -35,9 +34,8 @@ struct RunProgress {
     started_checkpoint: Position,
     /// The last checkpoint that is known to be complete.
     complete_checkpoint: Option<Position>,
-    best: Option<Best>,
-    test_checksum: Option<u64>,
-    first_objective: Option<f64>,
+    /// The best model without its tables.
+    best_model: BestModel,
     /// Whether this worker has the tables of the best evaluation.
     has_tables: bool,
 }
@@ -76,16 +74,14 @@ impl ReplicaSnapshot {
         let lanes =
             lanes.map(|(lane, progress)| Some((lane.number, (progress, serializer.lane_state(lane).ok()?))));
         let lanes = lanes.collect::<Option<_>>()?;
-        let BestModel { best, test_checksum, first_objective, tables: best_tables } =
-            early_stopping.committed_best_model().clone();
+        let mut best_model = early_stopping.committed_best_model().clone();
+        let best_tables = best_model.tables.take();
         let progress = RunProgress {
             position,
             reached: state.position,
             started_checkpoint: checkpointer.last_started(),
             complete_checkpoint: checkpointer.complete(),
-            best,
-            test_checksum,
-            first_objective,
+            best_model,
             has_tables: best_tables.is_some(),
         };
         Some(ReplicaSnapshot { progress, best_tables, lanes })
@@ -215,23 +211,12 @@ impl RecoveryPlan {
         checkpointer: &mut Checkpointer,
         early_stopping: &mut EarlyStopping,
     ) -> Result<()> {
-        let RunProgress {
-            position,
-            started_checkpoint,
-            complete_checkpoint,
-            best,
-            test_checksum,
-            first_objective,
-            has_tables,
-            ..
-        } = self.progress;
+        let RunProgress { position, started_checkpoint, complete_checkpoint, best_model, has_tables, .. } =
+            self.progress;
         state.position = position;
         checkpointer.restore(started_checkpoint, complete_checkpoint);
         // If rank 0 was replaced, it lacks the tables of the best model, so tracking may restart.
-        early_stopping.restore(
-            BestModel { best, test_checksum, first_objective, tables: self.best_tables },
-            has_tables,
-        );
+        early_stopping.restore(BestModel { tables: self.best_tables, ..best_model }, has_tables);
         for (lane, (number, (saved, is_copy))) in state.lanes.iter_mut().zip(self.lanes) {
             if lane.number != number {
                 return Err(Error::Damaged(format!(
