@@ -12,9 +12,16 @@ use dunlin::model::SavedModel;
 /// Returns entries for the other common spellings of the Boolean categories. They depend on the format of the training data.
 fn boolean_aliases(entries: &[(String, usize)]) -> Vec<(String, usize)> {
     let known: Vec<&str> = entries.iter().map(|(value, _)| value.as_str()).collect();
-    let find = |alias: &str| Some((alias.to_owned(), entries[match_spellings(&[alias], &known)[0]?].1));
-    let aliases = ["True", "False", "true", "false", "1", "0"].into_iter();
-    aliases.filter(|alias| !known.contains(alias)).filter_map(find).collect()
+    let groups = [["True", "true", "1"], ["False", "false", "0"]]
+        .map(|spellings| spellings.into_iter().filter(|alias| !known.contains(alias)).collect::<Vec<_>>());
+    // The spellings of a group match the same category, so only the first is looked up.
+    let (firsts, groups): (Vec<_>, Vec<_>) =
+        groups.iter().filter_map(|group| Some((*group.first()?, group))).unzip();
+    let mut aliases = Vec::new();
+    for (group, position) in groups.into_iter().zip(match_spellings(&firsts, &known)) {
+        aliases.extend(group.iter().filter_map(|alias| Some((alias.to_string(), entries[position?].1))));
+    }
+    aliases
 }
 
 /// The feature rows in a graph. The numeric features precede the one-hot features.
