@@ -135,6 +135,16 @@ impl<S: LogState> LogReader<S> {
     }
 }
 
+/// Returns the state that the last line of the file `name` builds on its own, if the file is local and that line is valid.
+pub(crate) fn read_last_line<S: LogState>(store: &Store, name: &str) -> Option<S> {
+    let mut file = File::open(store.local_dir()?.join(name)).ok()?;
+    let start = file.metadata().ok()?.len().saturating_sub(READ_BYTES as u64);
+    let (mut bytes, mut state) = (Vec::new(), S::default());
+    file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut bytes)).ok()?;
+    let line = bytes.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?;
+    state.apply_line(line).then_some(state)
+}
+
 /// Opens the file `name` at `offset`, or returns `None` if it does not exist.
 fn open_at(
     store: &Store,

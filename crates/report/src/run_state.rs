@@ -7,7 +7,7 @@ pub(crate) use snapshot::Snapshot;
 
 use crate::format::lane_migration;
 use crate::html::Curve;
-use crate::log_reader::{Damage, LogReader, LogState};
+use crate::log_reader::{Damage, LogReader, LogState, read_last_line};
 use dunlin::placement::Placement;
 use dunlin::run::Run;
 use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
@@ -448,11 +448,13 @@ impl RunState {
 
     /// Returns a warning if a resume has outdated the model in `directory`. A model without an event log gets none.
     pub fn outdated_model_warning(directory: &Path) -> Option<String> {
-        Some(format!(
-            "{}: {}",
-            directory.display(),
-            RunState::read(directory).ok()?.describe_outdated_model()?
-        ))
+        // The log of a finished run, which may be long, ends with the event that says so.
+        let end = read_last_line::<RunState>(&Store::open(directory).ok()?, EVENTS);
+        if end.is_some_and(|end| matches!(end.status, Status::Ended(_))) {
+            return None;
+        }
+        let warning = RunState::read(directory).ok()?.describe_outdated_model()?;
+        Some(format!("{}: {warning}", directory.display()))
     }
 }
 
