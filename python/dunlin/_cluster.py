@@ -212,14 +212,18 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
 
 
 def _data_checksum(train: LabeledInput) -> int:
-    """Returns a checksum of the training data, or 0 if it names files that this host may lack.
+    """Returns a checksum of the training data, or 0 if it names paths that this host lacks.
 
-    Files count by their size, because their paths may differ between hosts.
+    Files count by their size, because their paths may differ between hosts. Directories, patterns and URLs count by
+    their names, because hosts may hold different parts.
     """
     if not isinstance(train[0], str):
         return _checksum(train)
     names = train[0].split("\n")
-    return _checksum(list(map(os.path.getsize, names))) if all(map(os.path.isfile, names)) else 0
+    if all(map(os.path.isfile, names)):
+        return _checksum(list(map(os.path.getsize, names)))
+    is_available = all(os.path.exists(name) or not set(name).isdisjoint(":*?[") for name in names)
+    return _checksum(list(map(os.path.normpath, names))) if is_available else 0
 
 
 def _checksum(data: object) -> int:

@@ -131,12 +131,15 @@ def test_the_rows_of_a_rank_are_never_ignored():
 
 #: All ranks use the same index, rank 1 has an exhausted iterator, and only rank 2 has other plain data than rank 0.
 MISTAKES_SCRIPT = """
-import os, sys, warnings, dunlin, pyarrow as pa
+import os, shutil, sys, warnings, dunlin, pyarrow as pa
 rank = int(os.environ["RANK"])
 table = pa.table({"x": [float(rank // 2)] * 10, "name": ["a", "b"] * 5})
 with open(name := f"rows{rank}.csv", "w") as file:
     file.write("x,name\\n" + "1,a\\n2,b\\n" * (5 + rank // 2))
-for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank == 1 else [table])), table, name):
+os.makedirs(directory := f"share{rank // 2}", exist_ok=True)
+shutil.copy(name, directory)
+plain = table, name, directory, f"{directory}/*.csv"
+for data in (dunlin.Partitions({7: table}), dunlin.Partitions(iter([] if rank == 1 else [table])), *plain):
     options = {"label": "none", "categorical": ["name"], "set": {"clusters": 1}}
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -152,7 +155,7 @@ def test_duplicated_and_omitted_rows_are_reported():
         duplicated, exhausted, *plain = errors.splitlines()
         assert "ranks 0 and 1 both supply partition 7" in duplicated
         assert ("partition 1 is empty or has already been read" in exhausted) == (rank == 1)
-        assert ["other training data than rank 0" in line for line in plain] == [rank == 2] * 2
+        assert ["other training data than rank 0" in line for line in plain] == [rank == 2] * 4
 
 
 #: Each rank has its own directory, and that of rank 2 has no part.
