@@ -385,6 +385,14 @@ impl RunHooks for PyHooks {
             }
         });
     }
+
+    fn on_training_end(&mut self) {
+        Python::attach(|py| {
+            if let Err(error) = self.hooks.bind(py).call_method0("on_training_end") {
+                error.write_unraisable(py, None);
+            }
+        });
+    }
 }
 
 /// Connects a `StallMonitor` and its native timer to the leader.

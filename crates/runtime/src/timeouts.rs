@@ -34,6 +34,8 @@ pub(crate) struct Timeouts {
     pub(crate) hook: f64,
     /// The time that a launcher's local children have to exit once the run has ended.
     pub(crate) child_exit_grace: f64,
+    /// The time for which the other machines of a spot run watch the leader's script after training.
+    pub(crate) script_end: f64,
     /// The time that remote ranks have to exit after rank 0.
     pub(crate) remote_exit_grace: f64,
     /// The delay before the first restart of a remote rank.
@@ -58,6 +60,7 @@ impl Default for Timeouts {
             lease_renewal: 5.0 / 3.0,
             hook: 30.0,
             child_exit_grace: 10.0,
+            script_end: 300.0,
             remote_exit_grace: 5.0,
             restart_backoff: 5.0,
             download_interval: 5.0,

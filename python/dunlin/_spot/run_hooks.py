@@ -107,6 +107,10 @@ class RunHooks:
         self._launcher.send({"request": "find_leader"})
         return self._launcher.status().get("leader")
 
+    def on_training_end(self) -> None:
+        """Asks a worker's launcher to wait for the rest of the leader's script, which saves the result."""
+        self._launcher.send({"request": "await_result"})
+
     def on_event(self, encoded: str) -> None:
         """Handles a ledger event in JSON."""
         event = json.loads(encoded)

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -83,6 +83,30 @@ def test_sigterm_lets_a_finished_script_save(tmp_path, flags, stop_step):
             (tmp_path / "signaled").touch()
         assert launcher.wait(120) == 0
     assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_other_machines_report_a_leader_that_is_lost_while_saving(tmp_path, is_lost):
+    def start(port):
+        flags = [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"]
+        script = [sys.executable, __file__, tmp_path, "wait", "0"]
+        command = ["dunlin", "spot", "run", "--workers=1", *flags, "--", *script]
+        launcher = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        stack.callback(launcher.kill)
+        return launcher
+
+    with reserve_ports(2) as ports, ExitStack() as stack:
+        leader = start(ports[0])
+        assert any("this machine leads" in line for line in leader.stderr)
+        other = start(ports[1])
+        assert any("waiting for the leader's script" in line for line in other.stderr)
+        if is_lost:
+            leader.kill()
+        else:
+            (tmp_path / "signaled").touch()
+        assert other.wait(120) == (3 if is_lost else 0)
+        assert ("run the same command again" in other.stderr.read()) == is_lost
+    assert (tmp_path / "saved").exists() != is_lost
 
 
 if __name__ == "__main__":

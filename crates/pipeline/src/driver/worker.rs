@@ -82,7 +82,11 @@ pub fn run_tensor_worker(
             Err(Error::Failed { status: 2, text: format!("the leader rejected this worker: {reason}") })
         }
         Some(StopReason::Failed(status)) => Ok(status),
-        Some(StopReason::Finished | StopReason::Left) | None => Ok(0),
+        Some(StopReason::Finished) => {
+            driver.hooks.on_training_end();
+            Ok(0)
+        }
+        Some(StopReason::Left) | None => Ok(0),
     }
 }
 

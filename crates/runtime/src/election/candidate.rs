@@ -36,6 +36,8 @@ pub(crate) enum Status {
     Contested,
     /// The job has finished, so it needs no leader.
     Finished,
+    /// The last leader ended its run without finishing this job. The next candidate starts a new one.
+    Stopped,
 }
 
 /// One process's part in the election.
@@ -176,6 +178,7 @@ impl Candidate {
             && (self.job.runs_once || self.first_term != Some(*term));
         match claim.release {
             Some(Release::Finished) if is_this_job => Status::Finished,
+            Some(Release::Finished | Release::Stopped) => Status::Stopped,
             None if self.held.is_some() || !has_failed => {
                 Status::Leader(Leader::new(claim.address.clone(), *term))
             }

@@ -143,7 +143,7 @@ impl Election for Elector {
                 }
                 return Some(leader);
             }
-            Ok(Status::Vacant) => return None,
+            Ok(Status::Vacant | Status::Stopped) => return None,
             Ok(Status::Contested) => {
                 state.log_once(
  Problem::Contested,

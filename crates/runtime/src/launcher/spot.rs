@@ -254,8 +254,14 @@ impl SpotLauncher {
                 _ => Release::Stopped,
             });
         }
-        if code == 0 && !has_finished && (draining_since.is_some() || is_stopping) {
+        if code != 0 || has_finished {
+            return Ok(code);
+        }
+        if draining_since.is_some() || is_stopping {
             departure::check_run_continues(elector.as_deref(), self.join.as_deref(), timeouts.lease)?;
+        } else if let Some(elector) = elector.filter(|_| socket.is_result_awaited()) {
+            let is_signaled = || [&terminated, &interrupted].iter().any(|flag| flag.load(Ordering::Relaxed));
+            departure::await_script_end(&elector, timeouts, is_signaled)?;
         }
         Ok(code)
     }

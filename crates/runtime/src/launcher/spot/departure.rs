@@ -1,4 +1,4 @@
-//! Decides whether a machine that has left a run may report success.
+//! Decides whether a machine whose processes have exited may report success.
 //!
 //! Schedulers take exit code 0 for a completed job. A machine therefore reports it only if the run has
 //! finished, or if the run's leader still accepts connections after every local process has exited. By
@@ -6,7 +6,9 @@
 
 use crate::election::candidate::Status;
 use crate::election::{Elector, LauncherCampaign};
+use crate::timeouts::Timeouts;
 use dunlin::comm::rendezvous::hosts::probe;
+use dunlin::comm::session::Leader;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use std::time::Duration;
@@ -26,9 +28,7 @@ pub(super) fn check_run_continues(
 ) -> Result<()> {
     let has_proof = || match elector.map(Elector::observe) {
         None => joined_address.is_none_or(|address| probe(address).is_ok()),
-        Some(Some(Status::Leader(leader))) => {
-            probe(LauncherCampaign::liveness_address(&leader.address)).is_ok()
-        }
+        Some(Some(Status::Leader(leader))) => is_alive(&leader),
         Some(status) => status == Some(Status::Finished),
     };
     let clock = Clock::start();
@@ -43,4 +43,38 @@ pub(super) fn check_run_continues(
         sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Watches the leader's machine while its script saves the trained model, because it cannot report its own failure.
+/// Returns once the script has exited, `should_leave` holds, or `timeouts.script_end` has passed.
+///
+/// # Errors
+/// Returns [`Error::Interrupted`] if that machine has failed, and no other has taken over.
+pub(super) fn await_script_end(
+    elector: &Elector,
+    timeouts: Timeouts,
+    should_leave: impl Fn() -> bool,
+) -> Result<()> {
+    let (clock, mut since_contact) = (Clock::start(), Clock::start());
+    while clock.now().seconds() < timeouts.script_end && !should_leave() {
+        match elector.observe() {
+            Some(Status::Finished | Status::Stopped) => break,
+            Some(Status::Leader(leader)) if is_alive(&leader) => since_contact = Clock::start(),
+            Some(_) if since_contact.now().seconds() > timeouts.lease => {
+                return Err(Error::Interrupted(
+                    "the leader's machine failed after training, before its script had ended; run the same command \
+                     again to save the result"
+                        .into(),
+                ));
+            }
+            _ => {}
+        }
+        sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns whether the launcher on the machine of `leader` accepts connections.
+fn is_alive(leader: &Leader) -> bool {
+    probe(LauncherCampaign::liveness_address(&leader.address)).is_ok()
 }

@@ -1,7 +1,8 @@
 //! The Unix socket between the launcher and its children, whose path is in `DUNLIN_SPOT_SOCKET`.
 //!
-//! Each message is one line of JSON. A child sends events, and `{"request": "find_leader"}` while it has no
-//! leader. The launcher sends its [`Status`] to every new child, and again whenever that changes. Signals
+//! Each message is one line of JSON. A child sends events, `{"request": "find_leader"}` while it has no
+//! leader, and `{"request": "await_result"}` when the leader has ended training.
+//! The launcher sends its [`Status`] to every new child, and again whenever that changes. Signals
 //! still tell a child *when* to act, because they also reach a program that has not connected yet.
 
 use dunlin::comm::time::sleep;
@@ -45,6 +46,7 @@ struct Server {
     status: Status,
     events: Vec<Value>,
     is_leader_requested: bool,
+    is_result_awaited: bool,
     has_had_child: bool,
     finish_event: Option<Value>,
 }
@@ -67,6 +69,7 @@ impl LauncherSocket {
             status: Status::default(),
             events: Vec::new(),
             is_leader_requested: false,
+            is_result_awaited: false,
             has_had_child: false,
             finish_event: None,
         }));
@@ -101,6 +104,13 @@ impl LauncherSocket {
     /// Returns whether a worker has asked for a leader since the last call.
     pub(super) fn take_leader_request(&self) -> bool {
         std::mem::take(&mut lock(&self.server).is_leader_requested)
+    }
+
+    /// Returns whether a worker has reported that the leader has ended training.
+    pub(super) fn is_result_awaited(&self) -> bool {
+        let mut server = lock(&self.server);
+        server.receive();
+        server.is_result_awaited
     }
 
     /// Returns the event with which the local leader has finished training, if it has.
@@ -140,6 +150,7 @@ impl Server {
                     Err(error) => return error.kind() == ErrorKind::WouldBlock,
                     Ok(_) => match serde_json::from_slice::<Value>(&std::mem::take(line)) {
                         Ok(message) if message["request"] == "find_leader" => self.is_leader_requested = true,
+                        Ok(message) if message["request"] == "await_result" => self.is_result_awaited = true,
                         Ok(event) => {
                             if event["reason"] == "steps" || event["has_stopped_early"] == true {
                                 self.finish_event = Some(event.clone());

@@ -318,9 +318,12 @@ impl<'a> Supervisor<'a> {
             );
         }
         if code == 0 && !self.is_leader && self.leading_worker.is_none() && !is_leaving {
-            log_line(
-                "dunlin: this machine has no more work; if the run continues elsewhere, its leader shows the progress",
-            );
+            log_line(match self.has_failover && self.socket.is_result_awaited() {
+                true => "dunlin: training has ended; waiting for the leader's script to exit",
+                false => {
+                    "dunlin: this machine has no more work; if the run continues elsewhere, its leader shows the progress"
+                }
+            });
         }
         Ok(RunStatus::Exited(code))
     }
