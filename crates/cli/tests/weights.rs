@@ -71,7 +71,11 @@ fn unsupported_or_invalid_weights_are_rejected() {
         |value: &str| format!("train softmax --train weighted.csv --set class_weight={value}");
     assert_rejected(&with_class_weight("owl=2"), &["there is no class owl", "dunlin, knot"]);
     assert_rejected(&with_class_weight("balance"), &["class_weight=balance", "such as a=2,b=1"]);
-    dir.run_line(&with_class_weight("knot=2,dunlin=0.5")).assert_exit(0);
+    let is_reported =
+        |line: &str| dir.run_line(line).assert_exit(0).err.contains("the validation metrics too");
+    assert!(!is_reported(&with_class_weight("knot=2,dunlin=0.5")));
+    assert!(is_reported(&with_class_weight("balanced --validation 0.2")));
+    assert!(is_reported(&with_class_weight("balanced --search c=1,2").replace("train s", "tune s")));
     let description = dir.run_line("models softmax").assert_exit(0).out;
     ["class_weight", "--weight COLUMN"].iter().for_each(|part| assert_contains(&description, part));
 }

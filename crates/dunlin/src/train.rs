@@ -192,3 +192,4 @@ pub(crate) fn train_model(
 // Aliases for the names of earlier releases.
 #[doc(hidden)]
 pub use self::{has_training_started as has_begun, try_abandon_run as give_up};
+pub use warnings::weighted_validation_warning;

@@ -29,7 +29,7 @@ use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Data, DetectedFormat, Schema};
 use dunlin::run::event::Outcome;
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
-use dunlin::train::{Source, StopToken};
+use dunlin::train::{Source, StopToken, weighted_validation_warning};
 use dunlin::util::parallel::available_threads;
 use dunlin::{Error, Result};
 use folds::Validation;
@@ -204,6 +204,9 @@ impl Search {
         if !self.quiet {
             log_line(&format!("dunlin: optimizing {} with {}", metric.name, validation.describe()));
         }
+        weighted_validation_warning(run)
+            .iter()
+            .for_each(|text| log_line(&format!("dunlin: warning: {text}")));
         let (candidates, epochs) = (&grid.candidates[..], run.stop.epochs);
         let mut trials =
             Trials::new(Context { search: self, model, run, metric: &metric, candidates, folds, log: &log });

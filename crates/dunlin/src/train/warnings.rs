@@ -3,7 +3,7 @@
 use crate::Shape;
 use crate::algorithm::StrategyKind;
 use crate::algorithm::metadata::validation_name;
-use crate::data::LabelKind;
+use crate::data::{ClassWeights, LabelKind};
 use crate::evaluation::{Evaluation, Score};
 use crate::model::Model;
 use crate::run::Run;
@@ -22,6 +22,13 @@ pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
     (!run.read.any_labels && shape.label_kind() == LabelKind::Quantity).then(|| {
         format!("the label has {classes} classes in {rows} rows; to predict a number, train lasso instead")
     })
+}
+
+/// Returns the warning that a run needs if it reports validation metrics and has class weights.
+pub fn weighted_validation_warning(run: &Run) -> Option<String> {
+    let text = "class_weight applies to the validation metrics too, so precision, F1 and accuracy are not those of the \
+                real class frequencies; test metrics have no class weights";
+    (run.read.class_weight != ClassWeights::None).then(|| text.into())
 }
 
 /// Returns the event that reports mini-batches larger than their `setting`, because an epoch has fewer `clocks` than the

@@ -15,7 +15,7 @@ use super::recovery_state::{self, RecoveryPlan, ReplicaSnapshot};
 use super::state::TrainingState;
 use super::stop_protocol::{ClockLimit, StopProtocol};
 use super::strategy_factory::install_strategy;
-use super::warnings::{convergence_warning, label_warning, schedule_advice};
+use super::warnings::{convergence_warning, label_warning, schedule_advice, weighted_validation_warning};
 use super::{resume, scheduled_rounds, sharded_epochs, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Until;
@@ -238,8 +238,10 @@ impl<'a> Worker<'a> {
             let text = format!("{problem}; resuming from an older checkpoint, taken after {position}");
             state.observer.event(&Event::Warning { text });
         }
-        let label_warning = label_warning(state.run, &state.source.shape).map(|text| Event::Warning { text });
-        for event in state.plan.warning.take().into_iter().chain(label_warning) {
+        let weighted_validation = state.run.validation.and_then(|_| weighted_validation_warning(state.run));
+        let warnings = label_warning(state.run, &state.source.shape).into_iter().chain(weighted_validation);
+        for event in state.plan.warning.take().into_iter().chain(warnings.map(|text| Event::Warning { text }))
+        {
             state.observer.event(&event);
         }
     }
