@@ -155,6 +155,15 @@ def test_recommend_finds_users_that_are_timestamps(tmp_path):
     assert re.findall("\t.*", from_csv) == re.findall("\t.*", expected)
 
 
+def test_recommend_rejects_users_that_a_null_has_rounded(tmp_path):
+    pd.DataFrame({"user": [2**53, 2**53 + 1], "item": [1, 2], "rating": [1, 5]}).to_parquet(tmp_path / "ratings")
+    pd.DataFrame({"user": [2**53 + 1, None]}).to_parquet(tmp_path / "users.parquet")
+    run_cli("train", "mf", "--train", tmp_path / "ratings", "--epochs=2", "--out", tmp_path / "run")
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        run_cli("recommend", tmp_path / "run", "--users", tmp_path / "users.parquet")
+    assert "may have been rounded" in failure.value.stderr
+
+
 def test_digits_that_are_stored_as_text_stay_text(tmp_path):
     rows, data, out = np.arange(60), tmp_path / "data", tmp_path / "out.parquet"
     pd.DataFrame({"user": rows % 9, "item": (9 + rows % 12).astype(str), "rating": rows % 5}).to_parquet(data)

@@ -228,7 +228,8 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
 /// It skips nulls and empty lines, and removes the quotes in a `.csv` file.
 ///
 /// # Errors
-/// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged or has several columns.
+/// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has several columns, or has
+/// floats that are too large to be exact.
 pub fn read_ids(source: &str) -> Result<Vec<String>> {
     if let Some(ids) = read_columnar_ids(source)? {
         return Ok(ids);
@@ -268,6 +269,12 @@ fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
             return Err(Error::Data(format!("{name}: expected a single column of IDs")));
         };
         for_each_batch(&file, &[position], &[], |_, columns| {
+            if let Some(id) = columns[0].rounded_row.and_then(|row| columns[0].values[row].as_ref()) {
+                return Err(Error::Data(format!(
+                    "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
+                     them as integers or text"
+                )));
+            }
             ids.extend(columns[0].values.iter().flatten().cloned());
             Ok(())
         })?;
@@ -324,11 +331,15 @@ fn for_each_batch(
             Err(_) => Ok(match &implicit[position - fields.len()].1 {
                 ImplicitColumn::Directory(value) => {
                     let value = Some(value.clone()).filter(|value| !value.is_empty());
-                    TextColumn { values: vec![value; rows.len()], value_type: DataType::Utf8 }
+                    TextColumn {
+                        values: vec![value; rows.len()],
+                        value_type: DataType::Utf8,
+                        rounded_row: None,
+                    }
                 }
                 ImplicitColumn::Index(index) => {
                     let values = rows.clone().map(|row| Some(index.get(row).to_string())).collect();
-                    TextColumn { values, value_type: DataType::Int64 }
+                    TextColumn { values, value_type: DataType::Int64, rounded_row: None }
                 }
             }),
         };
@@ -351,6 +362,8 @@ fn for_each_batch(
 struct TextColumn {
     values: Vec<Option<String>>,
     value_type: DataType,
+    /// The first row with a float to which several integers round.
+    rounded_row: Option<usize>,
 }
 
 impl TextColumn {
@@ -363,6 +376,7 @@ impl TextColumn {
         Ok(Scalars::decode_if_scalar(column)?.map(|scalars| TextColumn {
             values: (0..column.len()).map(|row| scalars.verbatim(row)).collect(),
             value_type: value_type.clone(),
+            rounded_row: (0..column.len()).find(|row| scalars.get(*row).may_be_rounded_integer()),
         }))
     }
 
