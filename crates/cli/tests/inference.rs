@@ -125,6 +125,9 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
     assert_eq!(stdout(&dir, by_position), stdout(&dir, &format!("{predict} --table")));
     dir.run_line("predict run new.csv --id-columns kye").assert_exit(2).assert_error(&["ID column", "key"]);
     dir.run_line("predict run new.csv --output new.csv").assert_exit(2).assert_error(&["input file"]);
+    let redirected =
+        format!("exec {} predict run - --output new.csv < new.csv", env!("CARGO_BIN_EXE_dunlin"));
+    dir.run(&["run", "-n", "1", "--", "sh", "-c", &redirected]).assert_exit(2).assert_error(&["input file"]);
 }
 
 #[test]

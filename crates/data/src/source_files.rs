@@ -77,6 +77,11 @@ pub fn check_overwrite(flag: &str, path: &Path, sources: impl FnOnce() -> Vec<St
     let sources = sources();
     let local_sources = sources.iter().flat_map(|source| source.lines()).filter(|line| !is_remote(line));
     let mut inputs: Vec<PathBuf> = local_sources.clone().map(PathBuf::from).collect();
+    // The shell may have redirected standard input from the output file.
+    let stdin = Path::new("/dev/stdin");
+    if stdin.is_file() && local_sources.clone().any(|line| line == "-") {
+        inputs.push(stdin.into());
+    }
     // Reading reports a source that cannot be listed.
     for file in local_sources.flat_map(|source| selected_files(source).unwrap_or_default()) {
         inputs.extend(docword::find_vocabulary(&file.to_string_lossy()).ok().flatten());
