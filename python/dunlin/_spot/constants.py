@@ -3,6 +3,8 @@
 A checkpoint replaces them, which a script without a seed needs, because it draws other random values at each start. A
 difference is therefore an *edit* only if a new random draw does not explain it. That test can be wrong, so edits only
 give a warning. The exception is class weights, whose edits take effect as in plain PyTorch.
+
+The same test finds other starting values of the trainable weights, such as those of a pretrained model.
 """
 
 import warnings
@@ -27,7 +29,8 @@ _FALSE_ALARM_RATE = 1e-8
 #: The size below which those tests are too weak, and the size from which an equal order of values is no coincidence.
 _MIN_TESTED_VALUES, _MIN_ORDERED_VALUES = 64, 7
 
-#: The `_context` of the script that started a run, and the checksum of each initial constant of a layer.
+#: The `_context` of the script that started a run, the checksum of each initial constant of a layer, and samples of
+#: its initial trainable weights.
 Origin = dict[str, Any]
 
 
@@ -53,7 +56,8 @@ class Constants:
 
     def __init__(self, model: Model, generator: int, has_copy: bool) -> None:
         self._has_copy = has_copy
-        self._layers = _find_constants(model)
+        labels = _labels(model)
+        self._layers = _find_constants(model, labels)
         self._context = _context(model, generator)
         self._edited: dict[str, _Constant] = {}
         self._trainable_size = sum(each.numel() for index in range(len(model)) for each in model.optimized(index))
@@ -61,14 +65,15 @@ class Constants:
         self._differing: set[str] = set()
         #: Whether one of them belongs to a run that started from a pretrained model with another source.
         self._has_other_source = False
-        #: The label of a parameter that shows the run to have started from another pretrained model.
+        self._weights = _StartingWeights(model, labels)
+        #: The label of a parameter that shows the run to have started from another model.
         self._other_base: str | None = None
         self._reported: set[str] = set()
 
     def origin(self, index: int) -> Origin:
         """Returns what the checkpoints of a new run record about a layer."""
         checksums = {name: _checksum(constant.values) for name, constant in self._layers[index].items()}
-        return {"context": self._context, "checksums": checksums}
+        return {"context": self._context, "checksums": checksums, "weights": self._weights.describe(index)}
 
     def describe(self) -> dict[str, Any]:
         """Returns the argument of `compare_description` for a later leader."""
@@ -88,6 +93,7 @@ class Constants:
         own = self.origin(index)
         origin = origin or {"context": self._context, "checksums": {}}
         self._compare_base_model(origin["context"])
+        self._weights.compare(index, saved, origin.get("weights", {}))
         kept = set()
         for name, constant in self._layers[index].items():
             if name not in origin["checksums"] or not _is_plain(saved[name]):
@@ -98,6 +104,8 @@ class Constants:
             if self._compare(constant, values, origin["context"]) and self._takes_effect(constant):
                 kept.add(name)
         if index == len(self._layers) - 1:
+            is_seeded = origin["context"]["generator"] == self._context["generator"]
+            self._other_base = self._other_base or self._weights.find_edit(is_seeded, self._trainable_size)
             self._report()
         checksums = own["checksums"] | {name: each for name, each in origin["checksums"].items() if name not in kept}
         return kept, origin | {"checksums": checksums}
@@ -157,10 +165,57 @@ class Constants:
         elif self._other_base is not None and self._other_base not in self._reported:
             _warn(
                 [self._other_base],
-                "The checkpoint's weights replace the script's, so the result belongs to the earlier pretrained model; "
-                "resume with that model, or choose another `out`",
+                "The checkpoint's weights replace the script's, so the result belongs to the earlier model; to start "
+                "from the script's weights, choose another `out`",
             )
         self._reported.update(filter(None, [self._other_base]))
+
+
+class _StartingWeights:
+    """Samples of the script's trainable weights, which a checkpoint replaces."""
+
+    def __init__(self, model: Model, labels: dict[Tensor, str]) -> None:
+        #: The label and the `_sample` of each weight, for the layers that have not been compared yet.
+        self._layers = {
+            index: {
+                name: (labels.get(each, name), _sample(each, False))
+                for name, each in model.owned_parameters(index).items()
+                if each.requires_grad and _is_plain(each)
+            }
+            for index in range(len(model))
+        }
+        #: The labels of the weights that differ from the checkpoint's, and of those that no random draw explains.
+        self._differing: list[str] = []
+        self._edited: list[str] = []
+        #: The size of the weights that differ from the initial ones too.
+        self._redrawn_size = 0
+        #: Whether the script has a weight that the run has trained, so that it continues with the returned model.
+        self._is_continued = False
+
+    def describe(self, index: int) -> dict[str, list[float]]:
+        """Returns the `initial` argument of `compare` for a later leader."""
+        return {name: values.tolist() for name, (_, values) in self._layers.get(index, {}).items()}
+
+    def compare(self, index: int, saved: dict[str, Tensor], initial: dict[str, list[float]]) -> None:
+        """Compares a layer with a checkpoint, and with the weights from which its run started."""
+        for name, (label, new) in self._layers.pop(index, {}).items():
+            if name not in initial or not _is_plain(saved[name]):
+                continue
+            old = new.new_tensor(initial[name])
+            if new.equal(_sample(saved[name], False)):
+                self._is_continued |= not new.equal(old)
+                continue
+            self._differing.append(label)
+            differs = ~torch.isclose(old, new, rtol=_CROSS_PLATFORM_TOLERANCE, atol=0)
+            if differs.sum() >= _MIN_TESTED_VALUES:
+                self._redrawn_size += saved[name].numel()
+                if not _may_be_random(old[differs], new[differs], new.dtype):
+                    self._edited.append(label)
+
+    def find_edit(self, is_seeded: bool, total_size: int) -> str | None:
+        """Returns the label of an edited weight. A script may set its seed after it has created a new head."""
+        is_other_model = is_seeded and 2 * self._redrawn_size > total_size
+        return next(iter(self._edited or (self._differing if self._is_continued or is_other_model else [])), None)
 
 
 def _warn(labels: list[str], consequence: str) -> None:
@@ -168,13 +223,17 @@ def _warn(labels: list[str], consequence: str) -> None:
     warnings.warn(f"resuming with other values of {names} than in the earlier run. {consequence}", stacklevel=1)
 
 
-def _find_constants(model: Model) -> list[dict[str, _Constant]]:
-    """Returns the constants of each layer, by name."""
-    labels = {
+def _labels(model: Model) -> dict[Tensor, str]:
+    """Returns the qualified name of each tensor in the script's model."""
+    return {
         tensor: name
         for prefix, root in model.named_roots()
         for name, tensor in [*root.named_parameters(prefix), *root.named_buffers(prefix)]
     }
+
+
+def _find_constants(model: Model, labels: dict[Tensor, str]) -> list[dict[str, _Constant]]:
+    """Returns the constants of each layer, by name."""
     losses = [root for name, root in model.named_roots() if name.endswith("loss")]
     in_loss = {buffer for loss in losses for buffer in loss.buffers()}
     class_weights = {

@@ -520,7 +520,7 @@ class Replica:
             if expected != found:
                 raise ValueError(
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
-                    "resume with the same model, or choose another `out`"
+                    "resume with the same model, `split`, `autocast` and `compute_loss`, or choose another `out`"
                 )
         self._model.mutable_buffers[index] = state["running"]
         self._model.running_attributes.update(state.get("running_attributes", ()))

@@ -224,8 +224,35 @@ def test_another_base_model_is_reported_if_all_weights_are_trained(tmp_path):
 
     make("base", 1).train(out=tmp_path, steps=1)
     make("moved/base", 1).train(out=tmp_path, steps=2)
-    with pytest.warns(UserWarning, match="belongs to the earlier pretrained model"):
+    with pytest.warns(UserWarning, match="belongs to the earlier model"):
         make("other", 2).train(out=tmp_path, steps=3)
+
+
+def wide_classifier(seed):
+    program = classifier()
+    torch.manual_seed(seed)
+    program.model[1] = nn.Sequential(nn.Linear(8, 100), nn.Tanh(), nn.Linear(100, 8))
+    return program
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("edit", ["scaled", "pruned", "new head", "loaded"])
+def test_other_starting_weights_are_reported(edit, tmp_path):
+    for steps, seed in enumerate([1, 1, 2], 1):  # the same weights, and then a new random draw
+        (program := wide_classifier(seed)).train(out=tmp_path, steps=steps)
+    program.train(out=tmp_path, steps=4)  # the checkpoint's weights
+    if edit == "scaled":
+        program = wide_classifier(3)
+        program.model[1][0].weight.data *= 3
+    elif edit == "loaded":
+        weights = wide_classifier(3).model.state_dict()
+        (program := wide_classifier(1)).model.load_state_dict(weights)
+    elif edit == "pruned":
+        program.model[1][0].weight.data[:50] = 0
+    else:
+        program.model[1][2].reset_parameters()
+    with pytest.warns(UserWarning, match=r"other values of layers\[[01]\].*weight .* replace the script's"):
+        program.train(out=tmp_path, steps=5)
 
 
 @pytest.mark.filterwarnings("error", "ignore:resuming a checkpoint of a different script")
