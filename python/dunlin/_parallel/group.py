@@ -21,7 +21,7 @@ from .._messages import translate
 from .._worker_log import waiting
 from . import forks, stalls
 from .background import BackgroundThread
-from .launcher import report_leader
+from .launcher import report_leader, reported_as_connecting
 
 T = TypeVar("T")
 
@@ -132,7 +132,8 @@ class Group:
         timeout = timedelta(seconds=options.timeout)
         settings = (options.strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
         try:
-            member = Member.join(*settings, snapshot)
+            with reported_as_connecting():
+                member = Member.join(*settings, snapshot)
         except ValueError as error:
             error.args = (translate(str(error), compression="transfer", coordinator="coordinator"),)
             raise

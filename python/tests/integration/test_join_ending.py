@@ -1,4 +1,4 @@
-"""The exit code of `dunlin run` if the leader of `dunlin.join` is killed while it saves the result."""
+"""The exit code of `dunlin run` if the leader of `dunlin.join` is killed while it saves, or a rank before it joins."""
 
 import os
 import signal
@@ -13,6 +13,8 @@ from fork_server import forking_python
 
 
 def main():
+    if os.environ.get("FAILING_RANK") == os.environ["RANK"]:
+        os._exit(7)
     model = torch.nn.Linear(2, 1)
     flock = dunlin.join(model, torch.optim.SGD(model.parameters(), lr=0.1))
     if "LEAVES" in os.environ:
@@ -34,6 +36,15 @@ def test_the_job_fails_although_another_process_remains(tmp_path, monkeypatch, l
         command = ["dunlin", "run", *flags, "--", forking_python(), __file__]
         code = subprocess.run(command, cwd=tmp_path, stderr=log, timeout=300, check=False).returncode
     assert code == 128 + signal.SIGKILL, (tmp_path / "log").read_text()
+
+
+def test_the_job_fails_if_a_rank_exits_before_it_joins(tmp_path, monkeypatch):
+    monkeypatch.setenv("FAILING_RANK", "2")
+    monkeypatch.setenv("DUNLIN_TEST_TIMEOUTS", "child_exit_grace=1")
+    command = ["dunlin", "run", "-n", "3", "--min-workers=1", "--", forking_python(), __file__]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 7, result.stderr
+    assert "cannot connect without rank 2" in result.stderr
 
 
 if __name__ == "__main__":

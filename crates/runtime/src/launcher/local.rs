@@ -2,6 +2,7 @@
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
 mod leader;
+mod startup;
 
 use super::arguments::train_arguments;
 use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports, is_suspended};
@@ -14,6 +15,7 @@ use dunlin::{Error, Result};
 use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
 use rustix::process::Signal;
+use startup::StartupMonitor;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -30,6 +32,8 @@ const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
 /// The variable with the file in which a process of `dunlin.join` reports the leader.
 const LEADER_REPORT_VARIABLE: &str = "DUNLIN_LEADER_REPORT_FILE";
+/// The variable with the file that a process creates while it connects to the other ranks.
+const CONNECTING_VARIABLE: &str = "DUNLIN_CONNECTING_FILE";
 
 /// The launcher of several ranks on this machine.
 #[derive(Clone, Debug)]
@@ -181,13 +185,21 @@ impl LocalLauncher {
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
         let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
         let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover)?;
+        // With an election, the ranks start without a missing one by themselves.
+        let mut startup =
+            (self.tolerates_failures() && !has_failover).then(StartupMonitor::new).transpose()?;
         // The ranks that may have missed the end of the run, such as late replacements.
         let mut late_ranks = BTreeSet::new();
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
             ranks.apply(now, |rank| {
-                self.spawn(rank, attempt, leader.report_file(rank), replaced.contains(&rank))
+                let report = leader.report_file(rank).map(|file| (LEADER_REPORT_VARIABLE, file));
+                // A replacement waits for the next step of the others, which may be on other machines.
+                let is_replacement = replaced.contains(&rank);
+                let marker = startup.as_ref().filter(|_| !is_replacement);
+                let marker = marker.map(|startup| (CONNECTING_VARIABLE, startup.marker(rank)));
+                self.spawn(rank, attempt, report.into_iter().chain(marker), is_replacement)
             })?;
             sleep(Duration::from_millis(10));
             if requests.take_termination() {
@@ -236,9 +248,17 @@ impl LocalLauncher {
                     log("starting a replacement");
                 } else if others.is_empty() && succeeded_at.is_none() {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
-                } else {
+                } else if !is_stopping {
                     log("the other ranks continue");
+                    startup.iter_mut().for_each(|startup| startup.record_failure(rank, exit_code(status)));
                 }
+            }
+            let awaited =
+                startup.as_mut().and_then(|startup| startup.poll(&ranks.active_slots(), now, exit_grace));
+            if let (Some((rank, code)), None) = (awaited, failure) {
+                log_line(&format!("dunlin: the ranks cannot connect without rank {rank}; stopping them"));
+                failure = Some(code);
+                ranks.stop_all(now + exit_grace);
             }
             let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace);
             let Some(finished_at) = finished_at else { continue };
@@ -311,12 +331,12 @@ impl LocalLauncher {
         coordinator.is_some_and(|url| !url.is_empty()) && !self.is_built_in_model() && !self.uses_backend
     }
 
-    /// Starts the process with the global `rank`.
+    /// Starts the process with the global `rank`. `files` are the variables with the files in which it reports its state.
     fn spawn(
         &self,
         rank: usize,
         attempt: &Attempt,
-        report_file: Option<PathBuf>,
+        files: impl Iterator<Item = (&'static str, PathBuf)>,
         is_replacement: bool,
     ) -> Result<Child> {
         let mut command = child_command(&self.command)?;
@@ -356,7 +376,7 @@ impl LocalLauncher {
             .env("TORCHELASTIC_USE_AGENT_STORE", "False")
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
-        command.envs(report_file.map(|file| (LEADER_REPORT_VARIABLE, file)));
+        command.envs(files);
         if is_replacement {
             // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
             command.env("DUNLIN_REPLACEMENT", "1");
