@@ -154,6 +154,11 @@ class LogisticRegression(Estimator, _LogisticParams):
                 "regParam=1e-9 and standardization=False",
                 RuntimeWarning,
             )
+        if not self._get("fitIntercept") and len(absent := np.flatnonzero(np.isinf(model._arrays["intercepts"]))):
+            warn(
+                f"class {absent[0]} has no rows, so it gets the probability 0 despite fitIntercept=False, and the "
+                "model differs from MLlib's; number the classes from 0 with StringIndexer"
+            )
         return model
 
     @property
