@@ -36,6 +36,8 @@ _LOCATION = re.compile(r"^(a later batch of )?partition \d+ of the training data
 _BATCH_LIMIT, _UNLIMITED = "spark.sql.execution.arrow.maxBytesPerBatch", str(2**31 - 1)
 #: The mean size up to which batches need no limit. It is a quarter of the default limit, because rows differ in size.
 _SMALL_BATCH_BYTES = 16 << 20
+#: The time in seconds to wait for the replacement of an executor, unless `slotTimeout` is set. Spark waits as long.
+_REPLACEMENT_TIMEOUT = 600.0
 
 
 @dataclass
@@ -127,7 +129,8 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
         # A shuffle delivers rows in any order. Ordering them by content gives every attempt the same data.
         key = functions.xxhash64(*rows.columns)
         rows, needs_limit = rows.repartition(workers, key).sortWithinPartitions(key), True
-    arrays = _storage.from_rows(_run_stage(rows, task, needs_limit))
+    before_retry = functools.partial(_await_replacements, estimator, rows, workers)
+    arrays = _storage.from_rows(_run_stage(rows, task, needs_limit, before_retry))
     if not arrays or "error" in arrays:
         message = estimator._translate(arrays["error"].item()) if arrays else "the training data has no rows"
         # A position after the shuffle does not locate a row of `dataset`.
@@ -135,7 +138,9 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
     return arrays
 
 
-def _run_stage(rows: DataFrame, task: Callable[..., Iterator[Any]], needs_limit: bool) -> list[Any]:
+def _run_stage(
+    rows: DataFrame, task: Callable[..., Iterator[Any]], needs_limit: bool, before_retry: Callable[[], None]
+) -> list[Any]:
     """Runs `task` with a rendezvous and its batches in a barrier stage, and repeats the job if a task fails.
 
     Spark's own retries would reuse the rendezvous. Python tasks cannot see the number of such an attempt, so they could
@@ -159,6 +164,7 @@ def _run_stage(rows: DataFrame, task: Callable[..., Iterator[Any]], needs_limit:
             attempts, needs_limit = attempts - 1, True
             if attempts <= 0 or _TASK_FAILED not in str(error):
                 raise
+            before_retry()
         finally:
             context.setLocalProperty(_BATCH_LIMIT, previous_limit)
 
@@ -192,17 +198,32 @@ def _count_workers(estimator: Estimator, dataset: DataFrame) -> int:
     context = dataset.sparkSession.sparkContext._jsc.sc()
     if context.getConf().getBoolean("spark.dynamicAllocation.enabled", False) and not context.isLocal():
         raise ValueError("barrier stages do not support dynamic allocation; set spark.dynamicAllocation.enabled=false")
-    profile = context.resourceProfileManager().resourceProfileFromId(0)
     requested, timeout = estimator._get("numWorkers"), estimator._get("slotTimeout")
-    deadline = time.monotonic() + timeout
-    while (slots := int(context.maxNumConcurrentTasks(profile))) < (requested or 1):
-        if time.monotonic() >= deadline:
-            raise ValueError(
-                f"numWorkers={requested or 1} needs as many task slots at the same time, but the executors have "
-                f"{slots} after slotTimeout={timeout:g} seconds; lower numWorkers or spark.task.cpus, or add executors"
-            )
-        time.sleep(0.2)
+    if (slots := _await_slots(dataset, requested or 1, timeout)) < (requested or 1):
+        raise ValueError(
+            f"numWorkers={requested or 1} needs as many task slots at the same time, but the executors have "
+            f"{slots} after slotTimeout={timeout:g} seconds; lower numWorkers or spark.task.cpus, or add executors"
+        )
     return requested or slots
+
+
+def _await_replacements(estimator: Estimator, dataset: DataFrame, workers: int) -> None:
+    """Waits until there is a task slot for each worker again, after a task has failed."""
+    timeout = estimator._get("slotTimeout") if estimator.isSet("slotTimeout") else _REPLACEMENT_TIMEOUT
+    if (slots := _await_slots(dataset, workers, timeout)) < workers:
+        raise RuntimeError(
+            f"an executor was lost, and after {timeout:g} seconds there are task slots for only {slots} of the "
+            f"{workers} workers; raise slotTimeout, or set numWorkers below the number of slots"
+        )
+
+
+def _await_slots(dataset: DataFrame, count: int, timeout: float) -> int:
+    """Returns the number of task slots, once it has reached `count` or `timeout` seconds have passed."""
+    context, deadline = dataset.sparkSession.sparkContext._jsc.sc(), time.monotonic() + timeout
+    profile = context.resourceProfileManager().resourceProfileFromId(0)
+    while (slots := int(context.maxNumConcurrentTasks(profile))) < count and time.monotonic() < deadline:
+        time.sleep(0.2)
+    return slots
 
 
 def _run_task(

@@ -170,6 +170,12 @@ def test_classes_end_at_the_largest_label_with_a_weight(rows, unweighted, classe
     np.testing.assert_allclose(model.coefficientMatrix.toArray(), expected.coefficientMatrix.toArray(), atol=5e-3)
 
 
+def test_a_class_without_rows_is_reported_if_there_is_no_intercept(rows):
+    frame = rows.withColumn("class", rows["class"] + 1)
+    with pytest.warns(dunlin.DataWarning, match="class 0 has no rows"):
+        LogisticRegression(labelCol="class", regParam=0.5, fitIntercept=False).fit(frame)
+
+
 @pytest.mark.parametrize(
     "options",
     [
@@ -378,6 +384,19 @@ def test_port_in_use_fails_only_one_attempt(rows, monkeypatch):
         model = KMeans(k=1, numWorkers=2).fit(rows)
     assert not attempts
     np.testing.assert_allclose(model.clusterCenters()[0], collect(rows, "features")[0].mean(axis=0), atol=1e-4)
+
+
+def test_a_retry_waits_only_slot_timeout_for_a_lost_executor(rows, monkeypatch):
+    def await_slots(_, count, timeout):
+        assert (count, timeout) == (2, 5)
+        return slots.pop(0)
+
+    slots = [2, 1]
+    monkeypatch.setattr(_barrier, "_await_slots", await_slots)
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        monkeypatch.setattr(Rendezvous, "create", lambda *_: Rendezvous(occupant.getsockname()[1], 60))
+        with pytest.raises(RuntimeError, match="task slots for only 1 of the 2 workers"):
+            KMeans(k=1, numWorkers=2, slotTimeout=5).fit(rows)
 
 
 def test_canceled_fit_is_not_retried(spark, documents, tmp_path):
