@@ -32,6 +32,11 @@ pub trait Election: Send + Sync {
     /// awaited.
     fn report_dead(&self, _leader: &Leader) {}
 
+    /// Returns whether `leader` may have failed, because no campaign has seen it renew its lease yet.
+    fn is_unconfirmed(&self, _leader: &Leader) -> bool {
+        false
+    }
+
     /// Checks whether further campaigns can find a leader.
     ///
     /// # Errors

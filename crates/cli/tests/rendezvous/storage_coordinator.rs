@@ -1,6 +1,6 @@
 //! Tests of spot runs whose coordinator is a shared directory. The Python tests cover buckets.
 
-use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, assert_contains};
+use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, assert_contains, assert_exited};
 use rustix::process::Signal;
 
 const TRAIN: &str =
@@ -93,6 +93,21 @@ fn a_finished_run_is_not_taken_for_the_result_of_another_command() {
     site.dir.remove_dir("reused");
     site.dir.run_line(&format!("{train} data/0.tsv --resume")).assert_exit(0);
     site.launch(&format!("{train} other.tsv"), 5).wait().assert_exit(2).assert_error(&["differs"]);
+}
+
+#[test]
+fn a_run_restarts_while_another_one_has_the_port_of_its_failed_leader() {
+    let site = Site::new();
+    let mut failed = site.start(80, 1);
+    failed.wait_for_stderr("\nepoch ");
+    let workers = failed.wait_for_children(1);
+    failed.signal_group(Signal::KILL);
+    assert_exited(&workers);
+
+    let other = Site { dir: TestDir::new(), base_port: site.base_port.clone() };
+    let mut occupant = other.launch(&format!("{TRAIN} {SLOW_FLAGS} --epochs 999999 --token another"), 1);
+    occupant.wait_for_stderr("\nepoch ");
+    assert_contains(&site.start(80, 1).wait().assert_exit(0).err, "epoch   80 ");
 }
 
 #[test]

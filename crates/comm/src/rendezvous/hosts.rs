@@ -493,7 +493,7 @@ impl Hosts {
                 Some(JoinPolicy { state: self.state().clone(), on_join_request, accepts_during_run: true });
             (rendezvous, None)
         } else {
-            let (rendezvous, welcome, bytes) =
+            let joined =
                 Rendezvous::join(identity, listener, deadline, &leader.address, abort_policy, |is_full| {
                     check_leader()?;
                     check(if is_full == Some(true) {
@@ -501,7 +501,12 @@ impl Hosts {
                     } else {
                         RendezvousStatus::Beginning
                     })
-                })?;
+                });
+            if let (Err(Error::Launch(_)), Some(election)) = (&joined, self.election()) {
+                let check = || check(RendezvousStatus::Beginning);
+                dynamic::confirm_leader(&*election, &local_address, &leader, deadline, check)?;
+            }
+            let (rendezvous, welcome, bytes) = joined?;
             self.state().lock().enter(&welcome);
             if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
                 return Err(rendezvous.fail(Error::Launch(text)));

@@ -54,6 +54,8 @@ pub(crate) struct Candidate {
     first_term: Option<u64>,
     /// The term of a leader that is known to be dead.
     dead_term: Option<u64>,
+    /// The term of the last leader that was seen to renew its lease.
+    renewed_term: Option<u64>,
     /// The term of another job's claim, and the time since which it has been read without an error.
     contested: Option<(u64, Time)>,
     has_seen_unfinished_job: bool,
@@ -70,6 +72,7 @@ impl Candidate {
             displaced: None,
             first_term: None,
             dead_term: None,
+            renewed_term: None,
             contested: None,
             has_seen_unfinished_job: false,
         }
@@ -121,6 +124,11 @@ impl Candidate {
         self.dead_term = Some(leader.term);
     }
 
+    /// Returns whether `leader` was seen to renew its lease.
+    pub(crate) fn has_renewed(&self, leader: &Leader) -> bool {
+        self.renewed_term == Some(leader.term)
+    }
+
     /// Renews the lease if this candidate leads. Returns true, once, if it has been deposed.
     ///
     /// # Errors
@@ -164,6 +172,9 @@ impl Candidate {
         let entry = self.lease.read(now).inspect_err(|_| self.contested = None)?;
         let term = entry.as_ref().map_or(0, |entry| entry.term);
         self.first_term.get_or_insert(term);
+        if entry.as_ref().is_some_and(|entry| entry.liveness == Liveness::Renewed) {
+            self.renewed_term = Some(term);
+        }
         self.has_seen_unfinished_job |= entry.as_ref().is_some_and(|Entry { claim, .. }| {
             matches!(claim.release, None | Some(Release::Resigned))
                 && self.job.signature.differences(&claim.signature).is_none()

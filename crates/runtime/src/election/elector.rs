@@ -167,6 +167,10 @@ impl Election for Elector {
         lock(&self.state).candidate.report_dead(leader);
     }
 
+    fn is_unconfirmed(&self, leader: &Leader) -> bool {
+        !lock(&self.state).candidate.has_renewed(leader)
+    }
+
     fn check(&self) -> comm::Result<()> {
         let (status, text) = match &*lock(&self.verdict) {
             None => return Ok(()),

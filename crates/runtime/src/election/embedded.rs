@@ -23,6 +23,10 @@ impl Election for EmbeddedElection {
         self.0.report_dead(leader);
     }
 
+    fn is_unconfirmed(&self, leader: &Leader) -> bool {
+        self.0.is_unconfirmed(leader)
+    }
+
     fn check(&self) -> Result<()> {
         self.0.check()
     }

@@ -125,15 +125,40 @@ pub(super) fn watch_leader(
     let mut next_poll = Deadline::start(LEADER_POLL_INTERVAL);
     move || {
         let Some(election) = election.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
-        let current = election.campaign(local_address);
-        election.check()?;
+        let result = check_leader(&**election, local_address, leader);
         next_poll = Deadline::start(LEADER_POLL_INTERVAL);
-        if current.is_none_or(|current| current == *leader) {
-            return Ok(());
-        }
-        let cause = "another leader was elected during the rendezvous".into();
-        Err(Error::Lost(unreported_failure(0, cause)))
+        result
     }
+}
+
+/// Waits until `leader` has renewed its lease, or until `deadline`. Call it after the process at its address has rejected
+/// this one, because that may belong to another run that has taken the port of a failed leader.
+///
+/// # Errors
+/// Returns [`Error::Lost`] if another leader is elected, or the error of `check`.
+pub(super) fn confirm_leader(
+    election: &dyn Election,
+    local_address: &str,
+    leader: &Leader,
+    deadline: Deadline,
+    mut check: impl FnMut() -> Result<()>,
+) -> Result<()> {
+    while election.is_unconfirmed(leader) && !deadline.has_passed() {
+        check()?;
+        sleep(ELECTION_POLL_INTERVAL);
+        check_leader(election, local_address, leader)?;
+    }
+    Ok(())
+}
+
+/// Fails with [`Error::Lost`] if `election` names a leader other than `leader`.
+fn check_leader(election: &dyn Election, local_address: &str, leader: &Leader) -> Result<()> {
+    let current = election.campaign(local_address);
+    election.check()?;
+    if current.is_none_or(|current| current == *leader) {
+        return Ok(());
+    }
+    Err(Error::Lost(unreported_failure(0, "another leader was elected during the rendezvous".into())))
 }
 
 /// Returns the local IP address that routes to `peer`. No packet is sent.
