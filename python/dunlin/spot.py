@@ -190,7 +190,7 @@ def train(
     """
     from ._spot import allocator, devices, paging
     from ._spot.building import build_model
-    from ._spot.constants import Constants, generator_checksum
+    from ._spot.constants import Constants, generator_state
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest, scan
     from ._spot.fingerprint import take_fingerprint
@@ -221,7 +221,7 @@ def train(
         raise ValueError(f'data_plane must be "dunlin", "gloo" or "nccl", got {data_plane!r}')
     if devices.is_autocast_enabled():  # it would keep using its cached copies of the initial weights
         raise ValueError("train() cannot run inside torch.autocast; pass autocast=torch.bfloat16 instead")
-    generator = generator_checksum()
+    generator = generator_state()
     samples, callbacks = _length("dataset", dataset), checked(callbacks)
     if validation is not None:
         _length("validation", validation)

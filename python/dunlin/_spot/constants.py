@@ -46,19 +46,30 @@ class _Constant(NamedTuple):
     is_class_weight: bool
 
 
-def generator_checksum() -> int:
-    """Identifies the state of PyTorch's global generator, which is the same at each start of a script with a seed."""
-    return crc32(torch.get_rng_state().numpy().tobytes())
+class GeneratorState(NamedTuple):
+    """The state of PyTorch's global generator when a script calls `train`."""
+
+    #: It is the same at each start of a script with a seed.
+    checksum: int
+    #: Whether no number has been drawn since the seed was set, so that the model was built earlier.
+    is_unused: bool
+
+
+def generator_state() -> GeneratorState:
+    """Describes the current state of the global generator."""
+    state, seeded = torch.get_rng_state(), torch.Generator().manual_seed(torch.initial_seed())
+    return GeneratorState(crc32(state.numpy().tobytes()), state.equal(seeded.get_state()))
 
 
 class Constants:
     """The constants that the leader's script has built. Class weights can change only if the leader `has_copy`."""
 
-    def __init__(self, model: Model, generator: int, has_copy: bool) -> None:
+    def __init__(self, model: Model, generator: GeneratorState, has_copy: bool) -> None:
         self._has_copy = has_copy
         labels = _labels(model)
         self._layers = _find_constants(model, labels)
-        self._context = _context(model, generator)
+        self._context = _context(model, generator.checksum)
+        self._is_seeded_late = generator.is_unused
         self._edited: dict[str, _Constant] = {}
         self._trainable_size = sum(each.numel() for index in range(len(model)) for each in model.optimized(index))
         #: The labels of the parameters that differ, even if a new random draw may explain that.
@@ -104,7 +115,7 @@ class Constants:
             if self._compare(constant, values, origin["context"]) and self._takes_effect(constant):
                 kept.add(name)
         if index == len(self._layers) - 1:
-            is_seeded = origin["context"]["generator"] == self._context["generator"]
+            is_seeded = origin["context"]["generator"] == self._context["generator"] and not self._is_seeded_late
             self._other_base = self._other_base or self._weights.find_edit(is_seeded, self._trainable_size)
             self._report()
         checksums = own["checksums"] | {name: each for name, each in origin["checksums"].items() if name not in kept}

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot.constants import Constants
+from dunlin._spot.constants import Constants, GeneratorState
 from dunlin._spot.model import Model
 from spot_support import classifier, ledger
 from torch import nn
@@ -236,6 +236,14 @@ def wide_classifier(seed):
 
 
 @pytest.mark.filterwarnings("error")
+def test_a_seed_after_the_model_is_built_gives_no_warning(tmp_path):
+    for steps in (1, 2):
+        program = wide_classifier(steps)
+        torch.manual_seed(7)
+        assert len(program.train(out=tmp_path, steps=steps)) == 1
+
+
+@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("edit", ["scaled", "pruned", "new head", "loaded"])
 def test_other_starting_weights_are_reported(edit, tmp_path):
     for steps, seed in enumerate([1, 1, 2], 1):  # the same weights, and then a new random draw
@@ -279,7 +287,7 @@ def compare_constants(old, new, kind):
 
     def constants(values, generator):
         model = Model([Scale(values, kind), trained], None, None, None, 0)
-        return Constants(model, generator, has_copy=False)
+        return Constants(model, GeneratorState(generator, is_unused=False), has_copy=False)
 
     constants(new, 1).compare_description(constants(old, 2).describe())
 
