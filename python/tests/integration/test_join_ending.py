@@ -13,8 +13,8 @@ from fork_server import forking_python
 
 
 def main():
-    if os.environ.get("FAILING_RANK") == os.environ["RANK"]:
-        os._exit(7)
+    if "EXIT_CODE" in os.environ and os.environ["RANK"] == "1":
+        os._exit(int(os.environ["EXIT_CODE"]))
     model = torch.nn.Linear(2, 1)
     flock = dunlin.join(model, torch.optim.SGD(model.parameters(), lr=0.1))
     if "LEAVES" in os.environ:
@@ -38,13 +38,15 @@ def test_the_job_fails_although_another_process_remains(tmp_path, monkeypatch, l
     assert code == 128 + signal.SIGKILL, (tmp_path / "log").read_text()
 
 
-def test_the_job_fails_if_a_rank_exits_before_it_joins(tmp_path, monkeypatch):
-    monkeypatch.setenv("FAILING_RANK", "2")
+@pytest.mark.parametrize(("code", "has_coordinator"), [(7, False), (7, True), (0, False)])
+def test_the_job_fails_if_a_rank_exits_before_it_joins(tmp_path, monkeypatch, code, has_coordinator):
+    monkeypatch.setenv("EXIT_CODE", str(code))
     monkeypatch.setenv("DUNLIN_TEST_TIMEOUTS", "child_exit_grace=1")
-    command = ["dunlin", "run", "-n", "3", "--min-workers=1", "--", forking_python(), __file__]
+    flags = [f"--coordinator={(tmp_path / 'election').as_uri()}"] * has_coordinator
+    command = ["dunlin", "run", "-n", "2", "--min-workers=1", *flags, "--", forking_python(), __file__]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
-    assert result.returncode == 7, result.stderr
-    assert "cannot connect without rank 2" in result.stderr
+    assert result.returncode == (code or 1), result.stderr
+    assert "cannot connect without rank 1" in result.stderr
 
 
 if __name__ == "__main__":

@@ -185,9 +185,7 @@ impl LocalLauncher {
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
         let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
         let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover)?;
-        // With an election, the ranks start without a missing one by themselves.
-        let mut startup =
-            (self.tolerates_failures() && !has_failover).then(StartupMonitor::new).transpose()?;
+        let mut startup = StartupMonitor::new().ok(); // Most commands need no temporary directory.
         // The ranks that may have missed the end of the run, such as late replacements.
         let mut late_ranks = BTreeSet::new();
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
@@ -219,6 +217,7 @@ impl LocalLauncher {
                 if status.success() {
                     successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.
                     succeeded_at = Some(now);
+                    startup.iter_mut().for_each(|startup| startup.record_exit(rank, 1));
                     if has_failover || rank == 0 || self.node_rank > 0 {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(&replaced);
@@ -250,7 +249,7 @@ impl LocalLauncher {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
                 } else if !is_stopping {
                     log("the other ranks continue");
-                    startup.iter_mut().for_each(|startup| startup.record_failure(rank, exit_code(status)));
+                    startup.iter_mut().for_each(|startup| startup.record_exit(rank, exit_code(status)));
                 }
             }
             let awaited =

@@ -1,4 +1,4 @@
-//! Detects ranks that wait for one that has failed. A group tolerates failures only once all of its ranks have connected.
+//! Detects ranks that wait for one that has exited. A group tolerates failures only once all of its ranks have connected.
 //!
 //! While a process connects, it has a marker file, which `python/dunlin/_parallel/launcher.py` creates.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The markers of one attempt.
 pub(super) struct StartupMonitor {
     markers: TempDir,
-    /// The first rank that has failed and was not replaced, and its exit code.
+    /// The first rank that has exited and was not replaced, and the job's exit code if the others wait for it.
     failure: Option<(usize, i32)>,
     /// The time since which all remaining ranks have been connecting.
     waiting_since: Option<Time>,
@@ -27,13 +27,13 @@ impl StartupMonitor {
         self.markers.path().join(rank.to_string())
     }
 
-    /// Records that the others continue without `rank`, which has exited with `code`.
-    pub(super) fn record_failure(&mut self, rank: usize, code: i32) {
+    /// Records that the others continue without `rank`. The job ends with `code` if they wait for it.
+    pub(super) fn record_exit(&mut self, rank: usize, code: i32) {
         self.failure.get_or_insert((rank, code));
     }
 
-    /// Returns the failed rank and its exit code, once, if the `active` ranks have waited for it for `timeout`. They need
-    /// some time to finish connecting if it failed just afterward.
+    /// Returns the missing rank and the exit code, once, if the `active` ranks have waited for it for `timeout`. They need
+    /// some time to finish connecting if it exited just afterward.
     pub(super) fn poll(&mut self, active: &[usize], now: Time, timeout: Duration) -> Option<(usize, i32)> {
         let are_waiting = self.failure.is_some() && active.iter().all(|rank| self.marker(*rank).exists());
         self.waiting_since = are_waiting.then(|| self.waiting_since.unwrap_or(now));
