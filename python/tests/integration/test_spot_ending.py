@@ -37,6 +37,7 @@ def main(directory, ending, stop_step):
         if ending != "wait":
             os.kill(os.getpid(), signal.SIGKILL)
         wait_for(directory / "signaled")
+        assert not (directory / "signaled").read_text(), "the save has failed"
     (directory / "saved").touch()
 
 
@@ -85,8 +86,8 @@ def test_sigterm_lets_a_finished_script_save(tmp_path, flags, stop_step):
     assert (tmp_path / "saved").exists()
 
 
-@pytest.mark.parametrize("is_lost", [False, True])
-def test_other_machines_report_a_leader_that_is_lost_while_saving(tmp_path, is_lost):
+@pytest.mark.parametrize("failure", ["", "machine", "script"])
+def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failure):
     def start(port):
         flags = [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"]
         script = [sys.executable, __file__, tmp_path, "wait", "0"]
@@ -100,13 +101,14 @@ def test_other_machines_report_a_leader_that_is_lost_while_saving(tmp_path, is_l
         assert any("this machine leads" in line for line in leader.stderr)
         other = start(ports[1])
         assert any("waiting for the leader's script" in line for line in other.stderr)
-        if is_lost:
+        if failure == "machine":
             leader.kill()
         else:
-            (tmp_path / "signaled").touch()
-        assert other.wait(120) == (3 if is_lost else 0)
-        assert ("run the same command again" in other.stderr.read()) == is_lost
-    assert (tmp_path / "saved").exists() != is_lost
+            (tmp_path / "draft").write_text(failure)
+            (tmp_path / "draft").rename(tmp_path / "signaled")
+        assert other.wait(120) == (3 if failure else 0)
+        assert (f"the leader's {failure}" in other.stderr.read()) == bool(failure)
+    assert (tmp_path / "saved").exists() != bool(failure)
 
 
 if __name__ == "__main__":

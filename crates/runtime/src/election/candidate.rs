@@ -32,7 +32,7 @@ pub(crate) enum Status {
     Leader(Leader),
     /// There is no leader yet.
     Vacant,
-    /// Another job holds the claim, and has not yet proved to be either active or abandoned.
+    /// Another job holds the claim. In a campaign, it has not yet proved to be either active or abandoned.
     Contested,
     /// The job has finished, so it needs no leader.
     Finished,
@@ -83,8 +83,13 @@ impl Candidate {
     /// # Errors
     /// Returns the coordinator's error.
     pub(crate) fn observe(&mut self, now: Time) -> Result<Status> {
-        let entry = self.read(now)?;
-        Ok(entry.map_or(Status::Vacant, |entry| self.status(&entry)))
+        Ok(match self.read(now)? {
+            None => Status::Vacant,
+            Some(entry) if self.job.signature.differences(&entry.claim.signature).is_some() => {
+                Status::Contested
+            }
+            Some(entry) => self.status(&entry),
+        })
     }
 
     /// Returns the leader, after taking over at `address` if there is none.

@@ -246,6 +246,7 @@ impl SpotLauncher {
             return self.apply_verdict(verdict);
         }
         let has_finished = socket.finish_event().is_some() && code == 0;
+        let was_leader = elector.as_ref().is_some_and(|elector| elector.is_leader());
         if let (Some(mut campaign), Some(elector)) = (campaign, &elector) {
             campaign.stop();
             elector.release(match draining_since {
@@ -259,7 +260,7 @@ impl SpotLauncher {
         }
         if draining_since.is_some() || is_stopping {
             departure::check_run_continues(elector.as_deref(), self.join.as_deref(), timeouts.lease)?;
-        } else if let Some(elector) = elector.filter(|_| socket.is_result_awaited()) {
+        } else if let Some(elector) = elector.filter(|_| !was_leader && socket.is_result_awaited()) {
             let is_signaled = || [&terminated, &interrupted].iter().any(|flag| flag.load(Ordering::Relaxed));
             departure::await_script_end(&elector, timeouts, is_signaled)?;
         }

@@ -45,27 +45,28 @@ pub(super) fn check_run_continues(
     Ok(())
 }
 
-/// Watches the leader's machine while its script saves the trained model, because it cannot report its own failure.
+/// Watches the leader's machine while its script saves the trained model, because schedulers may end a job
+/// when one machine succeeds.
 /// Returns once the script has exited, `should_leave` holds, or `timeouts.script_end` has passed.
 ///
 /// # Errors
-/// Returns [`Error::Interrupted`] if that machine has failed, and no other has taken over.
+/// Returns [`Error::Interrupted`] if the script has failed, or if its machine has and no other has taken over.
 pub(super) fn await_script_end(
     elector: &Elector,
     timeouts: Timeouts,
     should_leave: impl Fn() -> bool,
 ) -> Result<()> {
+    let incomplete =
+        |cause: &str| Err(Error::Interrupted(format!("{cause}; run the same command again to resume")));
     let (clock, mut since_contact) = (Clock::start(), Clock::start());
     while clock.now().seconds() < timeouts.script_end && !should_leave() {
         match elector.observe() {
-            Some(Status::Finished | Status::Stopped) => break,
+            // The leader's machine may already have started the next job.
+            Some(Status::Finished | Status::Contested) => break,
+            Some(Status::Stopped) => return incomplete("the leader's script has failed or was interrupted"),
             Some(Status::Leader(leader)) if is_alive(&leader) => since_contact = Clock::start(),
             Some(_) if since_contact.now().seconds() > timeouts.lease => {
-                return Err(Error::Interrupted(
-                    "the leader's machine failed after training, before its script had ended; run the same command \
-                     again to save the result"
-                        .into(),
-                ));
+                return incomplete("the leader's machine failed after training, before its script had ended");
             }
             _ => {}
         }

@@ -380,7 +380,9 @@ impl<'a> Supervisor<'a> {
         if self.processes.is_stop_requested(worker) {
             return None; // an injected failure, or the run has ended
         }
-        if status.success() && !(is_primary && self.is_leader) {
+        // A signal may reach a worker that has done its work, and is already exiting.
+        let has_finished = status.success() || (is_leaving && self.socket.is_result_awaited());
+        if has_finished && !(is_primary && self.is_leader) {
             self.finished_workers += 1;
             return None;
         }
