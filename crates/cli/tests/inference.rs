@@ -131,6 +131,17 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
 }
 
 #[test]
+fn later_parts_are_compared_with_the_decimal_mark_of_the_first() {
+    let (dir, commas) = (TestDir::new(), "a;b;y\n0,25;66,834;no\n0,5;66,534;yes\n1,25;64,67;no\n");
+    dir.write("part0.csv", commas).write("part1.csv", commas);
+    dir.run_line("train logistic --train part*.csv --out run").assert_exit(0);
+    let warnings = || dir.run_line("predict run part*.csv").assert_exit(0).err;
+    assert!(!warnings().contains("may be read as"), "{}", warnings());
+    dir.write("part1.csv", "a;b;y\n1;66.834;no\n");
+    assert!(warnings().contains("may be read as 66834"), "{}", warnings());
+}
+
+#[test]
 fn threads_that_divide_the_input_predict_the_rows_of_one_thread() {
     let dir = TestDir::new();
     let rows = |keys: std::ops::Range<usize>| -> String {

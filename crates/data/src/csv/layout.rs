@@ -17,6 +17,8 @@ pub(super) struct Layout {
     pub(super) dialect: Dialect,
     /// Whether more header rows follow the column names.
     pub(super) has_subheader: bool,
+    /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has none.
+    first_decimals: Decimals,
     /// The hints for detecting the dialect of the remaining files of a dataset.
     hints: Hints,
     rules: Rules,
@@ -46,7 +48,10 @@ impl Layout {
     /// Detects the layout from `head`, the first lines of the table.
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
-        let mut dialect = match with_training_header(head, reader) {
+        let known_dialect = with_training_header(head, reader);
+        let first_decimals =
+            known_dialect.as_ref().and_then(|_| sniff(head, &hints).ok()).map(|found| found.decimals);
+        let mut dialect = match known_dialect {
             Some(dialect) if reader.schema.is_some_and(|schema| schema.has_subheader) => {
                 sniff_with_schema(head, hints, reader)
                     .ok()
@@ -66,12 +71,14 @@ impl Layout {
         let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
         let rules = if reader.legacy_rules { Rules::LegacyText } else { Rules::Text };
-        Ok(Layout { dialect, has_subheader, hints, rules })
+        let first_decimals = first_decimals.unwrap_or(dialect.decimals);
+        Ok(Layout { dialect, has_subheader, first_decimals, hints, rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
     pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
-        Layout { dialect, has_subheader: false, hints: Hints::default(), rules: Rules::Typed }
+        let first_decimals = dialect.decimals;
+        Layout { dialect, has_subheader: false, first_decimals, hints: Hints::default(), rules: Rules::Typed }
     }
 
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
@@ -124,7 +131,8 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        input.concatenate_files(Some((&self.dialect, self.hints, self.rules == Rules::LegacyText)));
+        let dialect = Dialect { decimals: self.first_decimals, ..self.dialect.clone() };
+        input.concatenate_files(Some((&dialect, self.hints, self.rules == Rules::LegacyText)));
         Ok(())
     }
 }
