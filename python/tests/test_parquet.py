@@ -164,6 +164,19 @@ def test_recommend_rejects_users_that_a_null_has_rounded(tmp_path):
     assert "may have been rounded" in failure.value.stderr
 
 
+def test_id_columns_reject_durations_that_would_lose_digits(tmp_path):
+    frame = pd.DataFrame({"x": [0.0, 1.0], "label": [0, 1]})
+    frame.to_parquet(tmp_path / "train")
+    run_cli("train", "logistic", "--train", tmp_path / "train", "--out", tmp_path / "run")
+    predict = "predict", tmp_path / "run", tmp_path / "new", "--id-columns=key"
+    frame.assign(key=pd.to_timedelta([10**18, 1], "ns")).to_parquet(tmp_path / "new")
+    assert "1000000000\t" in run_cli(*predict)
+    frame.assign(key=pd.to_timedelta([10**18 + 1, 1], "ns")).to_parquet(tmp_path / "new")
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        run_cli(*predict)
+    assert "too many digits" in failure.value.stderr
+
+
 def test_digits_that_are_stored_as_text_stay_text(tmp_path):
     rows, data, out = np.arange(60), tmp_path / "data", tmp_path / "out.parquet"
     pd.DataFrame({"user": rows % 9, "item": (9 + rows % 12).astype(str), "rating": rows % 5}).to_parquet(data)

@@ -25,5 +25,5 @@ pub(crate) use pandas::RangeIndex;
 pub(crate) use partitions::{parse as directory_values, varying_keys};
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
-pub(crate) use values::{Cell, Scalars, widen_via_decimal};
+pub(crate) use values::{Cell, Scalars, has_inexact_duration, widen_via_decimal};
 pub(crate) use vectors::Vectors;

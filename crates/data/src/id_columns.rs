@@ -4,7 +4,7 @@
 //! second time, which preserves the difference between integers and text.
 
 use crate::column_lookup;
-use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, directory_values};
+use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration};
 use crate::container::is_columnar;
 use crate::decode_errors::add_location;
 use crate::input::Input;
@@ -320,6 +320,10 @@ fn for_each_batch(
         let batch = batch.map_err(|error| add_location(name, error))?;
         rows = rows.end..rows.end + batch.num_rows();
         let column = |position: &usize| match projection.binary_search(position) {
+            Ok(index) if has_inexact_duration(batch.column(index)) => Err(Error::Usage(format!(
+                "{name}: ID column {:?} has durations with too many digits to write as seconds; convert it to integers",
+                fields[*position].name()
+            ))),
             Ok(index) => TextColumn::new(batch.column(index))
                 .map_err(|error| add_location(name, error))?
                 .ok_or_else(|| {

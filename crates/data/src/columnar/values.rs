@@ -311,6 +311,15 @@ fn push_uuid(text: &mut String, value: &[u8]) {
     }
 }
 
+/// Returns whether `array` has a duration with more digits than its seconds keep in double precision.
+pub(crate) fn has_inexact_duration(array: &dyn Array) -> bool {
+    let is_inexact = |(row, ticks): (usize, i64)| {
+        array.is_valid(row)
+            && ticks.unsigned_abs().to_string().trim_end_matches('0').len() > f64::DIGITS as usize
+    };
+    matches!(array.data_type(), DataType::Duration(_)) && ticks(array).into_iter().enumerate().any(is_inexact)
+}
+
 /// Returns the integers that represent an array of dates, times or durations.
 fn ticks(array: &dyn Array) -> Vec<i64> {
     let data = array.to_data();
