@@ -176,8 +176,8 @@ class Constants:
         elif self._other_base is not None and self._other_base not in self._reported:
             _warn(
                 [self._other_base],
-                "The checkpoint's weights replace the script's, so the result belongs to the earlier model; to start "
-                "from the script's weights, choose another `out`",
+                "The checkpoint's weights replace the script's, so training continues from the earlier model; to "
+                "start from the script's weights, choose another `out`",
             )
         self._reported.update(filter(None, [self._other_base]))
 
@@ -203,16 +203,16 @@ class _StartingWeights:
         #: Whether the script has a weight that the run has trained, so that it continues with the returned model.
         self._is_continued = False
 
-    def describe(self, index: int) -> dict[str, list[float]]:
+    def describe(self, index: int) -> dict[str, Tensor]:
         """Returns the `initial` argument of `compare` for a later leader."""
-        return {name: values.tolist() for name, (_, values) in self._layers.get(index, {}).items()}
+        return {name: values for name, (_, values) in self._layers.get(index, {}).items()}
 
-    def compare(self, index: int, saved: dict[str, Tensor], initial: dict[str, list[float]]) -> None:
+    def compare(self, index: int, saved: dict[str, Tensor], initial: dict[str, Tensor]) -> None:
         """Compares a layer with a checkpoint, and with the weights from which its run started."""
         for name, (label, new) in self._layers.pop(index, {}).items():
             if name not in initial or not _is_plain(saved[name]):
                 continue
-            old = new.new_tensor(initial[name])
+            old = initial[name]
             if new.equal(_sample(saved[name], False)):
                 self._is_continued |= not new.equal(old)
                 continue

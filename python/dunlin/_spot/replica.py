@@ -524,7 +524,8 @@ class Replica:
                 )
         self._model.mutable_buffers[index] = state["running"]
         self._model.running_attributes.update(state.get("running_attributes", ()))
-        kept, self._origins[index] = set[str](), state.get("origin")
+        # A view would keep the whole saved layer alive.
+        kept, self._origins[index] = set[str](), map_tensors(torch.clone, state.get("origin"))
         if self._constants is not None:
             kept, self._origins[index] = self._constants.compare_layer(index, saved, self._origins[index])
         for name in kept | self._model.local_buffers(index):

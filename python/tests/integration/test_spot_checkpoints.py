@@ -224,7 +224,7 @@ def test_another_base_model_is_reported_if_all_weights_are_trained(tmp_path):
 
     make("base", 1).train(out=tmp_path, steps=1)
     make("moved/base", 1).train(out=tmp_path, steps=2)
-    with pytest.warns(UserWarning, match="belongs to the earlier model"):
+    with pytest.warns(UserWarning, match="continues from the earlier model"):
         make("other", 2).train(out=tmp_path, steps=3)
 
 
