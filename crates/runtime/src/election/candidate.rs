@@ -83,13 +83,11 @@ impl Candidate {
     /// # Errors
     /// Returns the coordinator's error.
     pub(crate) fn observe(&mut self, now: Time) -> Result<Status> {
-        Ok(match self.read(now)? {
-            None => Status::Vacant,
-            Some(entry) if self.job.signature.differences(&entry.claim.signature).is_some() => {
-                Status::Contested
-            }
-            Some(entry) => self.status(&entry),
-        })
+        let Some(entry) = self.read(now)? else { return Ok(Status::Vacant) };
+        // The claim of another job that has finished may have been restored because this job has stopped.
+        let is_contested = self.job.signature.differences(&entry.claim.signature).is_some()
+            && entry.claim.release != Some(Release::Finished);
+        Ok(if is_contested { Status::Contested } else { self.status(&entry) })
     }
 
     /// Returns the leader, after taking over at `address` if there is none.

@@ -184,7 +184,10 @@ fn a_finished_job_runs_again_only_for_a_new_process_that_asks_for_it() {
     assert_eq!(cut_off.campaign(100).unwrap(), Status::Finished);
     let mut mistyped = Node::with_job(&storage, C, 99, true);
     assert_eq!(mistyped.wins_in(0..1), Some(0));
+    let mut follower = Node::with_job(&storage, B, 99, true);
+    assert_eq!(cut_off.0.observe(at(100)).unwrap(), Status::Contested);
     mistyped.0.release(Release::Stopped).unwrap();
+    assert_eq!(follower.0.observe(at(0)).unwrap(), Status::Stopped);
     assert_eq!(Node::with_job(&storage, C, 10, true).campaign(0).unwrap(), Status::Finished);
     assert_eq!(Node::new(&storage, C).campaign(0).unwrap(), leader(C, 5));
 }
