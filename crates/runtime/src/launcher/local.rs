@@ -213,6 +213,7 @@ impl LocalLauncher {
                 let log = |consequence: &str| {
                     log_line(&format!("dunlin: rank {rank} exited ({status}); {consequence}"));
                 };
+                startup.iter().for_each(|startup| startup.clear(rank));
                 let was_last_leader = leader.record_exit(rank, exit_code(status));
                 if status.success() {
                     successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.

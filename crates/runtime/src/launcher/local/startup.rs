@@ -27,6 +27,11 @@ impl StartupMonitor {
         self.markers.path().join(rank.to_string())
     }
 
+    /// Removes the marker of `rank`, which remains if it was killed while it connected.
+    pub(super) fn clear(&self, rank: usize) {
+        let _ = std::fs::remove_file(self.marker(rank));
+    }
+
     /// Records that the others continue without `rank`. The job ends with `code` if they wait for it.
     pub(super) fn record_exit(&mut self, rank: usize, code: i32) {
         self.failure.get_or_insert((rank, code));
