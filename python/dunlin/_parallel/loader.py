@@ -46,10 +46,17 @@ class Loader:
         #: The latest epoch, and the one that `set_epoch` or `load_state_dict` has chosen to come next.
         self._latest_epoch: Epoch | None = None
         self._upcoming_epoch: Epoch | None = None
+        #: The training epoch whose iteration is in progress.
+        self._running_epoch: Epoch | None = None
         self._implicit_iterator: Iterator[Any] | None = None
 
     def __len__(self) -> int:
-        """Return the number of batches in a whole epoch, for the current number of processes."""
+        """Return the number of batches in a whole epoch, for the current number of processes.
+
+        During an epoch, this is the number that its loop will have received, so that a script can detect the last one.
+        """
+        if (epoch := self._running_epoch) is not None and epoch.delivered is not None:
+            return epoch.delivered + epoch.cursor.batches_left(len(self._members()))
         return self._new_cursor().batches_left(len(self._members()))
 
     def __iter__(self) -> Iterator[Any]:
@@ -103,6 +110,7 @@ class Loader:
         cursor = self._new_cursor()
         cursor.position, cursor.requeued = len(range(state["position"])[self._shard()]), list(state["requeued"])
         self._upcoming_epoch = Epoch(state["stream"], state["origin"], state["epoch"], cursor)
+        self._upcoming_epoch.delivered = None if state["position"] else 0
         self._implicit_iterator = None
 
     def _stream(self) -> str:
@@ -144,6 +152,7 @@ class Loader:
             number = counters.get(stream, 0) if self._upcoming_epoch is None else self._upcoming_epoch.number
             epoch = Epoch(stream, 0, number, self._new_cursor())
         counters[epoch.stream] = max(counters.get(epoch.stream, 0), epoch.number + 1)
+        epoch.script_position = self._session.script_position()
         self._session.begin_epoch(epoch)
         self.batch_size = epoch.cursor.batch  # A late joiner adopts the batch size of the others.
         return epoch
@@ -173,9 +182,12 @@ class Loader:
                 self.is_padding = not assignment.get(sampler.rank)
                 if is_training and is_tracked:
                     epoch.record(assignment, self._weighted)
+                    self._running_epoch = epoch
                 if is_training or not self.is_padding:
                     yield batch
         finally:
+            if self._running_epoch is epoch:
+                self._running_epoch = None
             sampler.close(epoch)
             self._idle_readers.append(reader)
 

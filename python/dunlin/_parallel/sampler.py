@@ -80,11 +80,15 @@ class Epoch:
     #: The number of batches fetched since the last backward pass.
     fetched: int = 0
     is_finished: bool = False
+    #: The script's loops around this iteration. Scripts may reuse a `number`, or count from a checkpoint's epoch.
+    script_position: str = ""
+    #: The number of batches that this process has received, or `None` if the iteration continues a saved one.
+    delivered: int | None = 0
 
     @property
     def key(self) -> str:
         """The identity of this epoch, the same in all processes."""
-        return f"{self.stream}/{self.origin}/{self.number}"
+        return f"{self.stream}/{self.origin}/{self.number}/{self.script_position}"
 
     def record(self, assignment: Assignment, weighted: bool | None) -> None:
         """Note that a global batch was fetched with gradients enabled."""
@@ -94,6 +98,8 @@ class Epoch:
         self.assumes_mean = weighted is None
         self.in_flight.append(assignment)
         self.fetched += 1
+        if self.delivered is not None:
+            self.delivered += 1
 
 
 class Sampler:

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from .._stdio import flush_or_discard
 from .._torch_state import dumps, loads
-from . import averaging, consistency, dataset_summary, replica, state
+from . import averaging, consistency, dataset_summary, loops, outside_modules, replica, state
 from .allreduce import AllReduce
 from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
@@ -28,7 +28,13 @@ from .strategy import Strategy
 
 _POSITION_NOT_FOUND = (
     "this process joined late and did not reach the epoch that the others are in, with {}; "
-    "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did"
+    "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did, "
+    "and call set_epoch() if it starts from a checkpoint"
+)
+_OUTDATED_MODULE = (
+    "this process joined late, and its layer {} outside the joined models has other weights than on the other "
+    "processes. If the loss uses that module, or the script saves it, as with a teacher or a moving average, the "
+    "result is wrong; join an nn.ModuleList that holds it and the model"
 )
 _SHARDED_OPTIMIZER = (
     "ZeroRedundancyOptimizer is unsupported, because every process needs the whole optimizer state to survive the "
@@ -68,6 +74,8 @@ class Session:
         #: The description of the first model and the options, with which late joiners must agree.
         self._setup: list[str] = []
         self._was_leader = True
+        #: The loops around `join`, which may differ between processes.
+        self._outer_loops = loops.active_loops()
         group = Group.connect(options, self._take_snapshot)
         if group is None:
             if (size := replica.torch_world_size()) > 1:
@@ -130,6 +138,10 @@ class Session:
                 f"this process joined late, and its {path} differs from that of the others. {consistency.SAME_DATASET}"
             )
 
+    def script_position(self) -> str:
+        """Describe the loops that the script has entered since `join`."""
+        return "" if self._strategy is None else loops.describe_position(self._outer_loops)
+
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""
         if epoch.key in self._cursors and self.options.splits_batches:
@@ -142,6 +154,9 @@ class Session:
                 state.load_training_state(self.replica, self._snapshot)
             except ValueError as error:
                 self._strategy.group.fail(str(error))
+            outside = outside_modules.summarize(self.replica)
+            if layer := outside_modules.find_outdated(outside, self._snapshot["outside"]):
+                self._strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))
             self._snapshot, self._strategy.is_catching_up = {}, False
 
     def before_batch(self, epoch: Epoch) -> None:
@@ -231,8 +246,9 @@ class Session:
             os._exit(FAILURE_EXIT_CODE)  # `atexit` ignores `SystemExit`.
 
     def _fail_to_catch_up(self, group: Group) -> NoReturn:
-        streams = sorted({key.partition("/")[0] for key in self._cursors})
-        group.fail(_POSITION_NOT_FOUND.format(" and ".join(streams)))
+        fields = (key.split("/", 3) for key in self._cursors)
+        epochs = sorted({stream + f" ({position})" * bool(position) for stream, _, _, position in fields})
+        group.fail(_POSITION_NOT_FOUND.format(" and ".join(epochs)))
 
     def _check_shareable(self, options: Options) -> None:
         if options.coordinator != self.options.coordinator:
@@ -310,4 +326,5 @@ class Session:
         progress = self.sampler.progress()
         # If this process joined late too, it has not trained on the earlier epochs itself.
         progress["skip"] += sorted(self._skipped_epochs | (self._cursors.keys() - progress["cursors"].keys()))
-        return dumps(state.training_state(self.replica) | progress | counters | {"datasets": self.sampler.datasets})
+        summaries = {"datasets": self.sampler.datasets, "outside": outside_modules.summarize(self.replica)}
+        return dumps(state.training_state(self.replica) | progress | counters | summaries)

@@ -118,7 +118,7 @@ def training_state(replica: Replica) -> State:
 
 def load_training_state(replica: Replica, state: State) -> None:
     """Load the result of `training_state`."""
-    optimizers = [optimizer for optimizer in _instances(Optimizer) if replica.slots_of(optimizer)]
+    optimizers = [optimizer for optimizer in instances(Optimizer) if replica.slots_of(optimizer)]
     for optimizer in optimizers:
         saved = state["optimizers"].get(replica.optimizer_key(optimizer))
         if saved is not None and "state" not in saved:
@@ -139,10 +139,10 @@ def load_training_state(replica: Replica, state: State) -> None:
 
 def _grad_scalers() -> list[Any]:
     kind = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
-    return [scaler for scaler in _instances(kind) if scaler.is_enabled()]
+    return [scaler for scaler in instances(kind) if scaler.is_enabled()]
 
 
-def _instances(kind: type) -> list[Any]:
+def instances(kind: type) -> list[Any]:
     """Find objects that the script never passes to `join`. This scan runs only when a worker joins late."""
     gc.collect()
     return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]

@@ -1,0 +1,116 @@
+"""Scripts whose own variables and modules make a replacement or a smaller group train differently."""
+
+import copy
+import os
+import warnings
+from pathlib import Path
+
+import dunlin
+import pytest
+import torch
+from join_support import Failure, await_all_ranks, await_joiner, classification, die, launch, mlp, sgd, train
+from torch import nn
+
+SAMPLES = 96
+
+
+def is_replacement():
+    return Path(os.environ["LAUNCH_DIRECTORY"], "killed").exists()
+
+
+def replace_rank_1(flock):
+    """Kills rank 1, and makes the other rank wait for its replacement."""
+    if flock.rank == 1:
+        Path(os.environ["LAUNCH_DIRECTORY"], "killed").touch()
+        die()
+    await_joiner(flock, 2)
+
+
+def train_in_phases():
+    model, trained = mlp(), set()
+    flock = dunlin.join(model, optimizer := sgd(model))
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    for phase in ("pretrain", "finetune"):
+        for epoch in range(2):
+            loader.set_epoch(epoch)
+            for batch in loader:
+                if (phase, epoch) == ("finetune", 0):
+                    replace_rank_1(flock)
+                train(model, optimizer, [batch])
+                trained.add((phase, epoch))
+    flock.leave()
+    return sorted(trained)
+
+
+def test_a_replacement_finds_an_epoch_whose_number_repeats():
+    assert launch(train_in_phases, replace=True)[1] == [("finetune", 0), ("finetune", 1)]
+
+
+def resume_from_a_checkpoint(sets_epoch):
+    model, trained, start = mlp(), set(), 1 if is_replacement() else 0
+    flock = dunlin.join(model, optimizer := sgd(model))
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    for epoch in range(start, 4):
+        if sets_epoch:
+            loader.set_epoch(epoch)
+        for step, batch in enumerate(loader):
+            if epoch == 2 and step < 4:
+                replace_rank_1(flock)
+            train(model, optimizer, [batch])
+            trained.add(epoch)
+    flock.leave()
+    return sorted(trained)
+
+
+@pytest.mark.parametrize("sets_epoch", [True, False])
+def test_a_replacement_never_trains_under_another_epoch_number(sets_epoch):
+    survivor, replacement = launch(resume_from_a_checkpoint, sets_epoch, replace=True, may_fail=True)
+    assert survivor == [0, 1, 2, 3]
+    if sets_epoch:
+        assert replacement == [2, 3]
+    else:
+        assert isinstance(replacement, Failure)
+        assert "epoch=2" in replacement
+
+
+def train_with_an_average(is_joined):
+    messages = []
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    model = mlp()
+    average, constant = copy.deepcopy(model).requires_grad_(False), nn.LayerNorm(3)
+    flock = dunlin.join(nn.ModuleList([model, average]) if is_joined else model, optimizer := sgd(model))
+    for step, batch in enumerate(flock.loader(classification(SAMPLES), batch=4)):
+        if step >= 3:
+            replace_rank_1(flock)
+        train(model, optimizer, [batch])
+        with torch.no_grad():
+            for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
+                mean.lerp_(weight, 0.1 * constant.weight[0])
+    flock.leave()
+    return any("outside the joined models" in message for message in messages)
+
+
+@pytest.mark.parametrize("is_joined", [True, False])
+def test_a_replacement_warns_about_an_outdated_moving_average(is_joined):
+    assert launch(train_with_an_average, is_joined, replace=True) == [False, not is_joined]
+
+
+def find_last_batch():
+    model, is_last = mlp(), []
+    flock = dunlin.join(model, optimizer := sgd(model))
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    for step, batch in enumerate(loader):
+        if step == 5:
+            await_all_ranks()
+            if flock.rank == 1:
+                die()
+        train(model, optimizer, [batch])
+        is_last.append(step + 1 == len(loader))
+    flock.leave()
+    return is_last, len(loader)
+
+
+def test_the_length_of_a_loader_identifies_the_last_batch_after_a_failure():
+    (is_last, length), _ = launch(find_last_batch)
+    assert is_last == [False] * 18 + [True]
+    assert length == SAMPLES // 4
