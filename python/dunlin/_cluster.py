@@ -282,8 +282,8 @@ class _Env(Cluster):
         trained, checksum = self._receive_model()
         if checksum and _data_checksum(train) not in (0, checksum):
             warn(
-                f"rank {self._rank} has passed other training data than rank 0, but only that of rank 0 was used; to "
-                "train on the shares of all ranks, wrap each in dunlin.Partitions"
+                f"rank {self._rank} has passed other training data than rank 0, or another path, but only that of rank "
+                "0 was used; if the ranks hold different shares, wrap each in dunlin.Partitions"
             )
         return trained
 

@@ -58,7 +58,7 @@ pub trait RunHooks {
     /// Receives the handle through which a watchdog notifies the leader that has just admitted this worker.
     fn on_admitted(&mut self, _reporter: StallReporter) {}
 
-    /// Is called on a worker that exits because the leader has ended training, and not because it has left the run.
+    /// Runs on a worker that exits because the leader has ended training, and not because it has left the run.
     fn on_training_end(&mut self) {}
 }
 

@@ -448,7 +448,7 @@ impl RunState {
 
     /// Returns a warning if a resume has outdated the model in `directory`. A model without an event log gets none.
     pub fn outdated_model_warning(directory: &Path) -> Option<String> {
-        // The log of a finished run, which may be long, ends with the event that says so.
+        // The log of a finished run, which may be long, ends with an `ended` event.
         let end = read_last_line::<RunState>(&Store::open(directory).ok()?, EVENTS);
         if end.is_some_and(|end| matches!(end.status, Status::Ended(_))) {
             return None;

@@ -109,7 +109,7 @@ fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
 }
 
 impl Manifest {
-    /// Returns whether `source` selects these files on this host, without reading them. So does one that selects nothing here.
+    /// Returns whether `source` selects these files on this host, without reading them. Returns true if it selects none.
     /// If the hosts held different parts, any of the files suffice, and they may have been copied again.
     ///
     /// # Errors

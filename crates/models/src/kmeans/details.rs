@@ -46,7 +46,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "sizes",
             "1 x clusters",
-            "number of rows of which each center is the mean; with batch > 0, all rows ever assigned to it",
+            "number of rows averaged into each center; with batch > 0, all rows ever assigned to it",
         ),
         table(
             "totals",
