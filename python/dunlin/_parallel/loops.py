@@ -27,14 +27,19 @@ def active_loops() -> set[Loop]:
 
 
 def describe_position(ignored: Container[Loop]) -> str:
-    """Describe the active loops that are not `ignored`, and the numbers and strings in their variables."""
+    """Describe the active loops that are not `ignored`, and the integers and names in their variables."""
     parts = []
     for frame, loop in _walk():
         if loop not in ignored:
             scope = frame.f_locals
-            values = [f"{name}={scope[name]}" for name in loop.variables if isinstance(scope.get(name), int | str)]
+            values = [f"{name}={scope[name]}" for name in loop.variables if _is_comparable(scope.get(name))]
             parts.append(" ".join([f"loop {loop.number + 1} of {loop.code.co_name}", *values]))
     return ", ".join(parts)
+
+
+def _is_comparable(value: object) -> bool:
+    """Return whether `value` is a counter or the name of a phase. Other text, such as a path, may differ by process."""
+    return isinstance(value, int) or (isinstance(value, str) and value.isidentifier())
 
 
 def _walk() -> Iterator[tuple[FrameType, Loop]]:

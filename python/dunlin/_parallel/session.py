@@ -29,7 +29,7 @@ from .strategy import Strategy
 _POSITION_NOT_FOUND = (
     "this process joined late and did not reach the epoch that the others are in, with {}; "
     "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did, "
-    "and call set_epoch() if it starts from a checkpoint"
+    "loop over epochs instead of counting steps, and call set_epoch() if it starts from a checkpoint"
 )
 _OUTDATED_MODULE = (
     "this process joined late, and its layer {} outside the joined models has other weights than on the other "
