@@ -185,7 +185,7 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
 pub(super) fn inherited_options(arguments: &[String]) -> Option<String> {
     let flags = parse_train_flags(arguments).ok().filter(|flags| !flags.resume)?.merged().ok()?;
     let saved = TrainFlags { resume: true, ..flags.clone() }.saved_run().ok()??;
-    let resumed = flags.clone().with_options_of(&saved);
+    let resumed = TrainFlags { workers: Some(saved.workers), ..flags.clone() }.with_options_of(&saved);
     // The defaults of the lanes and blocks depend on the cluster, and a registry may have a newer parent.
     let resolve = |flags: TrainFlags| {
         let (lanes, blocks) = (flags.lanes.or(Some(saved.lanes)), flags.blocks.or(Some(saved.read.blocks)));
