@@ -269,7 +269,7 @@ fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
             return Err(Error::Data(format!("{name}: expected a single column of IDs")));
         };
         for_each_batch(&file, &[position], &[], |_, columns| {
-            if let Some(id) = columns[0].rounded_row.and_then(|row| columns[0].values[row].as_ref()) {
+            if let Some(id) = columns[0].find_rounded_integer() {
                 return Err(Error::Data(format!(
                     "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
                      them as integers or text"
@@ -335,15 +335,11 @@ fn for_each_batch(
             Err(_) => Ok(match &implicit[position - fields.len()].1 {
                 ImplicitColumn::Directory(value) => {
                     let value = Some(value.clone()).filter(|value| !value.is_empty());
-                    TextColumn {
-                        values: vec![value; rows.len()],
-                        value_type: DataType::Utf8,
-                        rounded_row: None,
-                    }
+                    TextColumn { values: vec![value; rows.len()], value_type: DataType::Utf8, scalars: None }
                 }
                 ImplicitColumn::Index(index) => {
                     let values = rows.clone().map(|row| Some(index.get(row).to_string())).collect();
-                    TextColumn { values, value_type: DataType::Int64, rounded_row: None }
+                    TextColumn { values, value_type: DataType::Int64, scalars: None }
                 }
             }),
         };
@@ -366,8 +362,8 @@ fn for_each_batch(
 struct TextColumn {
     values: Vec<Option<String>>,
     value_type: DataType,
-    /// The first row with a float to which several integers round.
-    rounded_row: Option<usize>,
+    /// The typed values, unless the column is implicit.
+    scalars: Option<Scalars>,
 }
 
 impl TextColumn {
@@ -380,8 +376,15 @@ impl TextColumn {
         Ok(Scalars::decode_if_scalar(column)?.map(|scalars| TextColumn {
             values: (0..column.len()).map(|row| scalars.verbatim(row)).collect(),
             value_type: value_type.clone(),
-            rounded_row: (0..column.len()).find(|row| scalars.get(*row).may_be_rounded_integer()),
+            scalars: Some(scalars),
         }))
+    }
+
+    /// Returns the first float to which several integers round.
+    fn find_rounded_integer(&self) -> Option<&String> {
+        let scalars = self.scalars.as_ref()?;
+        let row = (0..self.values.len()).find(|row| scalars.get(*row).may_be_rounded_integer())?;
+        self.values[row].as_ref()
     }
 
     fn id_type(&self) -> IdType {

@@ -314,8 +314,9 @@ fn push_uuid(text: &mut String, value: &[u8]) {
 /// Returns whether `array` has a duration with more digits than its seconds keep in double precision.
 pub(crate) fn has_inexact_duration(array: &dyn Array) -> bool {
     let is_inexact = |(row, ticks): (usize, i64)| {
-        array.is_valid(row)
-            && ticks.unsigned_abs().to_string().trim_end_matches('0').len() > f64::DIGITS as usize
+        let excess_digits =
+            ticks.unsigned_abs().checked_ilog10().map_or(0, |log| (log + 1).saturating_sub(f64::DIGITS));
+        ticks % 10_i64.pow(excess_digits) != 0 && array.is_valid(row)
     };
     matches!(array.data_type(), DataType::Duration(_)) && ticks(array).into_iter().enumerate().any(is_inexact)
 }

@@ -17,7 +17,8 @@ pub(super) struct Layout {
     pub(super) dialect: Dialect,
     /// Whether more header rows follow the column names.
     pub(super) has_subheader: bool,
-    /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has none.
+    /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has
+    /// none, so that a text column cannot change how the features are parsed.
     first_decimals: Decimals,
     /// The hints for detecting the dialect of the remaining files of a dataset.
     hints: Hints,
