@@ -358,11 +358,7 @@ struct PyHooks {
 impl RunHooks for PyHooks {
     fn tell(&mut self, event: &Event) {
         let text = event.to_json().to_string();
-        Python::attach(|py| {
-            if let Err(error) = self.hooks.bind(py).call_method1("on_event", (text,)) {
-                error.write_unraisable(py, None);
-            }
-        });
+        call_or_report(|py| self.hooks.call_method1(py, "on_event", (text,)));
     }
 
     fn wish(&mut self) -> comm::Result<Option<ControlRequest>> {
@@ -379,20 +375,21 @@ impl RunHooks for PyHooks {
     }
 
     fn on_admitted(&mut self, reporter: StallReporter) {
-        Python::attach(|py| {
-            if let Err(error) = report_stalls_to(self.monitor.bind(py), reporter) {
-                error.write_unraisable(py, None);
-            }
-        });
+        call_or_report(|py| report_stalls_to(self.monitor.bind(py), reporter));
     }
 
     fn on_training_end(&mut self) {
-        Python::attach(|py| {
-            if let Err(error) = self.hooks.bind(py).call_method0("on_training_end") {
-                error.write_unraisable(py, None);
-            }
-        });
+        call_or_report(|py| self.hooks.call_method0(py, "on_training_end"));
     }
+}
+
+/// Calls Python from a hook that cannot fail. An exception goes to `sys.unraisablehook`.
+fn call_or_report<T>(call: impl FnOnce(Python) -> PyResult<T>) {
+    Python::attach(|py| {
+        if let Err(error) = call(py) {
+            error.write_unraisable(py, None);
+        }
+    });
 }
 
 /// Connects a `StallMonitor` and its native timer to the leader.
