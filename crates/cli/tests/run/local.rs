@@ -14,8 +14,8 @@ fn evicted_once(condition: &str) -> String {
 
 /// Returns a command with which a process reports that it has `rank` in a group whose leader is rank 1.
 fn report_rank_1_as_leader(rank: &str) -> String {
-    let report = r#"{"group": 0, "rank": %s, "leader": 1, "has_left": false}"#;
-    format!("printf '{report}' {rank} > ${{DUNLIN_LEADER_REPORT_FILE:-unused}}")
+    let report = r#"{"membership": {"group": 0, "rank": %s, "leader": 1, "has_left": false}}"#;
+    format!("printf '{report}' {rank} > ${{DUNLIN_REPORT_FILE}}")
 }
 
 #[test]

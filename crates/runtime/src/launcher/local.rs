@@ -2,6 +2,7 @@
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
 mod leader;
+mod reports;
 mod startup;
 
 use super::arguments::train_arguments;
@@ -14,6 +15,7 @@ use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
 use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
+use reports::Reports;
 use rustix::process::Signal;
 use startup::StartupMonitor;
 use std::collections::BTreeSet;
@@ -30,10 +32,8 @@ const SAVE_GRACE: Duration = Duration::from_secs(300);
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The variable with the URL of the coordinator through which `dunlin.join` elects its leader.
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
-/// The variable with the file in which a process of `dunlin.join` reports the leader.
-const LEADER_REPORT_VARIABLE: &str = "DUNLIN_LEADER_REPORT_FILE";
-/// The variable with the file that a process creates while it connects to the other ranks.
-const CONNECTING_VARIABLE: &str = "DUNLIN_CONNECTING_FILE";
+/// The variable with the file in which a rank reports its state.
+const REPORT_VARIABLE: &str = "DUNLIN_REPORT_FILE";
 
 /// The launcher of several ranks on this machine.
 #[derive(Clone, Debug)]
@@ -184,21 +184,16 @@ impl LocalLauncher {
         local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
         let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
-        let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover)?;
-        let mut startup = StartupMonitor::new().ok(); // Most commands need no temporary directory.
+        let reports = Reports::new(has_failover)?;
+        let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover.then_some(&reports));
+        let mut startup = StartupMonitor::default();
         // The ranks that may have missed the end of the run, such as late replacements.
         let mut late_ranks = BTreeSet::new();
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
-            ranks.apply(now, |rank| {
-                let report = leader.report_file(rank).map(|file| (LEADER_REPORT_VARIABLE, file));
-                // A replacement waits for the next step of the others, which may be on other machines.
-                let is_replacement = replaced.contains(&rank);
-                let marker = startup.as_ref().filter(|_| !is_replacement);
-                let marker = marker.map(|startup| (CONNECTING_VARIABLE, startup.marker(rank)));
-                self.spawn(rank, attempt, report.into_iter().chain(marker), is_replacement)
-            })?;
+            ranks
+                .apply(now, |rank| self.spawn(rank, attempt, reports.file(rank), replaced.contains(&rank)))?;
             sleep(Duration::from_millis(10));
             if requests.take_termination() {
                 ranks.signal_all(Signal::TERM);
@@ -213,12 +208,12 @@ impl LocalLauncher {
                 let log = |consequence: &str| {
                     log_line(&format!("dunlin: rank {rank} exited ({status}); {consequence}"));
                 };
-                startup.iter().for_each(|startup| startup.clear(rank));
                 let was_last_leader = leader.record_exit(rank, exit_code(status));
+                reports.remove(rank);
                 if status.success() {
                     successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.
                     succeeded_at = Some(now);
-                    startup.iter_mut().for_each(|startup| startup.record_exit(rank, 1));
+                    startup.record_exit(rank, 1);
                     if has_failover || rank == 0 || self.node_rank > 0 {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(&replaced);
@@ -250,11 +245,13 @@ impl LocalLauncher {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
                 } else if !is_stopping {
                     log("the other ranks continue");
-                    startup.iter_mut().for_each(|startup| startup.record_exit(rank, exit_code(status)));
+                    startup.record_exit(rank, exit_code(status));
                 }
             }
+            // A replacement waits for the next step of the others, which may be on other machines.
+            let is_connecting = |rank| !replaced.contains(&rank) && reports.read(rank).is_connecting;
             let awaited =
-                startup.as_mut().and_then(|startup| startup.poll(&ranks.active_slots(), now, exit_grace));
+                startup.poll(|| ranks.active_slots().into_iter().all(is_connecting), now, exit_grace);
             if let (Some((rank, code)), None) = (awaited, failure) {
                 log_line(&format!("dunlin: the ranks cannot connect without rank {rank}; stopping them"));
                 failure = Some(code);
@@ -331,12 +328,12 @@ impl LocalLauncher {
         coordinator.is_some_and(|url| !url.is_empty()) && !self.is_built_in_model() && !self.uses_backend
     }
 
-    /// Starts the process with the global `rank`. `files` are the variables with the files in which it reports its state.
+    /// Starts the process with the global `rank`.
     fn spawn(
         &self,
         rank: usize,
         attempt: &Attempt,
-        files: impl Iterator<Item = (&'static str, PathBuf)>,
+        report_file: Option<PathBuf>,
         is_replacement: bool,
     ) -> Result<Child> {
         let mut command = child_command(&self.command)?;
@@ -376,7 +373,7 @@ impl LocalLauncher {
             .env("TORCHELASTIC_USE_AGENT_STORE", "False")
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
-        command.envs(files);
+        command.envs(report_file.map(|file| (REPORT_VARIABLE, file)));
         if is_replacement {
             // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
             command.env("DUNLIN_REPLACEMENT", "1");

@@ -1,29 +1,15 @@
 //! Tracks which local process is the leader of a job. Only the leader saves the result, so the job fails with it unless
 //! another process has taken over.
 //!
-//! Rank 0 is the first leader. With a coordinator, every process of `dunlin.join` reports each new leader in a file.
+//! Rank 0 is the first leader. With a coordinator, every process of `dunlin.join` reports each new leader.
 
-use dunlin::Result;
-use dunlin_os::temp_dir::TempDir;
-use serde::Deserialize;
+use super::reports::{Membership, Reports};
 use std::ops::Range;
-use std::path::PathBuf;
-
-/// The contents of a process's file, which `python/dunlin/_parallel/launcher.py` writes.
-#[derive(Deserialize)]
-struct Report {
-    /// The number of groups that the process has joined before this one.
-    group: u64,
-    /// The ranks of this process and of the leader in that group. They can differ from those of the launcher.
-    rank: u64,
-    leader: u64,
-    has_left: bool,
-}
 
 /// The leader of one attempt, as far as the local processes know it.
-pub(super) struct LeaderTracker {
-    /// The directory of the reports, if the leader can change.
-    reports: Option<TempDir>,
+pub(super) struct LeaderTracker<'a> {
+    /// The reports, if the leader can change.
+    reports: Option<&'a Reports>,
     local_ranks: Range<usize>,
     /// The group and the leader in the latest report. A successor always has a higher rank.
     term: Option<(u64, u64)>,
@@ -34,16 +20,10 @@ pub(super) struct LeaderTracker {
     failure: Option<i32>,
 }
 
-impl LeaderTracker {
-    pub(super) fn new(local_ranks: Range<usize>, has_failover: bool) -> Result<LeaderTracker> {
-        let reports = has_failover.then(|| TempDir::new("run")).transpose()?;
+impl<'a> LeaderTracker<'a> {
+    pub(super) fn new(local_ranks: Range<usize>, reports: Option<&'a Reports>) -> LeaderTracker<'a> {
         let rank = local_ranks.contains(&0).then_some(0);
-        Ok(LeaderTracker { reports, local_ranks, term: None, rank, has_left: false, failure: None })
-    }
-
-    /// Returns the file in which `rank` reports the leader.
-    pub(super) fn report_file(&self, rank: usize) -> Option<PathBuf> {
-        self.reports.as_ref().map(|reports| reports.path().join(rank.to_string()))
+        LeaderTracker { reports, local_ranks, term: None, rank, has_left: false, failure: None }
     }
 
     /// Returns the rank of the leader if it is running on this machine.
@@ -55,9 +35,6 @@ impl LeaderTracker {
     /// Records that `rank` has exited with `code`. Returns whether it was a leader that cannot have a successor.
     pub(super) fn record_exit(&mut self, rank: usize, code: i32) -> bool {
         let is_leader = self.rank() == Some(rank);
-        if let Some(file) = self.report_file(rank) {
-            let _ = std::fs::remove_file(file); // A replacement gets the same file. There is none before a report.
-        }
         if is_leader {
             (self.rank, self.failure) = (None, (code != 0).then_some(code));
         }
@@ -70,9 +47,8 @@ impl LeaderTracker {
     }
 
     fn read_reports(&mut self) {
-        let read =
-            |rank| Some((rank, serde_json::from_slice(&std::fs::read(self.report_file(rank)?).ok()?).ok()?));
-        let reports: Vec<(usize, Report)> = self.local_ranks.clone().filter_map(read).collect();
+        let read = |rank| Some((rank, self.reports?.read(rank).membership?));
+        let reports: Vec<(usize, Membership)> = self.local_ranks.clone().filter_map(read).collect();
         let latest = reports.iter().map(|(_, report)| (report.group, report.leader)).max();
         if latest > self.term {
             (self.term, self.rank, self.failure) = (latest, None, None);
