@@ -7,17 +7,16 @@ from torch import nn
 
 from .._checksum import checksum
 from .replica import Replica
-from .state import instances
 
 #: For each kind of layer, the checksums of the first parameter of all its instances.
 Summary = dict[str, list[int]]
 
 
-def summarize(replica: Replica) -> Summary:
-    """Describe the layers of this process whose parameters belong to no joined model."""
+def summarize(replica: Replica, modules: list[nn.Module]) -> Summary:
+    """Describe the `modules` whose parameters belong to no joined model."""
     joined = set(replica.parameters().values())
     summary: Summary = {}
-    for module in instances(nn.Module):
+    for module in modules:
         # A module whose constructor has failed has no attributes.
         weight = next((each for each in vars(module).get("_parameters", {}).values() if each is not None), None)
         is_plain = weight is not None and type(weight) is nn.Parameter and weight.layout == torch.strided

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import Any
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from .dataset_summary import Summary
@@ -61,6 +61,15 @@ class Cursor:
         return {rank: taken[start:end] for rank, (start, end) in zip(members, pairwise(offsets), strict=True)}
 
 
+class EpochKey(NamedTuple):
+    """The identity of an `Epoch`, the same in all processes."""
+
+    stream: str
+    origin: int
+    number: int
+    script_position: str
+
+
 @dataclass(eq=False)
 class Epoch:
     """One iteration over a loader."""
@@ -86,9 +95,9 @@ class Epoch:
     delivered: int | None = 0
 
     @property
-    def key(self) -> str:
-        """The identity of this epoch, the same in all processes."""
-        return f"{self.stream}/{self.origin}/{self.number}/{self.script_position}"
+    def key(self) -> EpochKey:
+        """The identity of this epoch."""
+        return EpochKey(self.stream, self.origin, self.number, self.script_position)
 
     def record(self, assignment: Assignment, weighted: bool | None) -> None:
         """Note that a global batch was fetched with gradients enabled."""
@@ -114,7 +123,9 @@ class Sampler:
         #: For each stream, the summary of its first training dataset. It is empty if the workers' datasets differ.
         self.datasets: dict[str, Summary] = {}
         #: The keys of the epochs that have supplied a backward pass.
-        self.trained: set[str] = set()
+        self.trained: set[EpochKey] = set()
+        #: The number of batches that have supplied a backward pass.
+        self.batches = 0
         #: The epochs that supplied the latest backward pass.
         self.current: list[Epoch] = []
         #: Each rank's factor for the gradients of the latest backward pass. It is empty if all count equally.
@@ -167,6 +178,7 @@ class Sampler:
         If the attribution is ambiguous, all workers count equally, as under DistributedDataParallel.
         A caller that sees only optimizer steps sets `accumulates`: several batches then do not indicate prefetching.
         """
+        self.batches += any(epoch.fetched for epoch in self._open.values())
         current = self.current = [epoch for epoch in self._open.values() if epoch.fetched] or self.current
         for epoch in current:
             self._lookahead.setdefault(epoch.stream, 0 if accumulates else epoch.fetched - 1)
@@ -202,7 +214,6 @@ class Sampler:
             lookahead = self._lookahead.get(epoch.stream, 0)
             epoch.in_flight = epoch.in_flight[-lookahead:] if lookahead else []
 
-    def progress(self) -> dict[str, Any]:
-        """Return the epochs that a late joiner must skip, and the cursors at which it must resume."""
-        cursors = {epoch.key: vars(epoch.cursor) for epoch in self._open.values() if epoch.key in self.trained}
-        return {"skip": sorted(self.trained - cursors.keys()), "cursors": cursors}
+    def cursors(self) -> dict[EpochKey, Cursor]:
+        """Return the positions at which a late joiner must resume."""
+        return {epoch.key: epoch.cursor for epoch in self._open.values() if epoch.key in self.trained}

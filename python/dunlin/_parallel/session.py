@@ -18,12 +18,12 @@ from torch.optim import Optimizer
 
 from .._stdio import flush_or_discard
 from .._torch_state import dumps, loads
-from . import averaging, consistency, dataset_summary, loops, outside_modules, replica, state
+from . import averaging, consistency, counters, dataset_summary, loops, outside_modules, replica, state
 from .allreduce import AllReduce
 from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
 from .launcher import report_leader
-from .sampler import Cursor, Epoch, Sampler
+from .sampler import Cursor, Epoch, EpochKey, Sampler
 from .strategy import Strategy
 
 _POSITION_NOT_FOUND = (
@@ -35,6 +35,10 @@ _OUTDATED_MODULE = (
     "this process joined late, and its layer {} outside the joined models has other weights than on the other "
     "processes. If the loss uses that module, or the script saves it, as with a teacher or a moving average, the "
     "result is wrong; join an nn.ModuleList that holds it and the model"
+)
+_LAGGING_COUNTERS = (
+    "this process joined late, so its counters lag behind those of the other processes: {}. If the loss depends on "
+    "one of them, the result is wrong; keep that count in a buffer of the model"
 )
 _SHARDED_OPTIMIZER = (
     "ZeroRedundancyOptimizer is unsupported, because every process needs the whole optimizer state to survive the "
@@ -69,8 +73,8 @@ class Session:
         self.thread = current_thread()
         # On a late joiner: the others' state, the epochs to skip, and the epochs to resume.
         self._snapshot: state.State = {}
-        self._skipped_epochs: set[str] = set()
-        self._cursors: dict[str, state.State] = {}
+        self._skipped_epochs: set[EpochKey] = set()
+        self._cursors: dict[EpochKey, Cursor] = {}
         #: The description of the first model and the options, with which late joiners must agree.
         self._setup: list[str] = []
         self._was_leader = True
@@ -145,19 +149,11 @@ class Session:
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""
         if epoch.key in self._cursors and self.options.splits_batches:
-            epoch.cursor = Cursor(**self._cursors[epoch.key]).copy()
+            epoch.cursor = self._cursors[epoch.key].copy()
         elif epoch.key in self._cursors or epoch.key in self._skipped_epochs:
             epoch.cursor.position, epoch.cursor.requeued = epoch.cursor.length, []
         if epoch.key in self._cursors and self._strategy is not None and self._strategy.is_catching_up:
-            self.replica.refresh()
-            try:
-                state.load_training_state(self.replica, self._snapshot)
-            except ValueError as error:
-                self._strategy.group.fail(str(error))
-            outside = outside_modules.summarize(self.replica)
-            if layer := outside_modules.find_outdated(outside, self._snapshot["outside"]):
-                self._strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))
-            self._snapshot, self._strategy.is_catching_up = {}, False
+            self._finish_catching_up(self._strategy)
 
     def before_batch(self, epoch: Epoch) -> None:
         """Prepare for the next training batch of `epoch`."""
@@ -228,8 +224,25 @@ class Session:
         self._snapshot = loads(data)
         if self._snapshot["ordinal"] != strategy.group.ordinal:
             strategy.group.fail("joining late is unsupported once the other processes have left and joined again")
-        self._skipped_epochs, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
+        self._skipped_epochs = {EpochKey(*key) for key in self._snapshot["skip"]}
+        self._cursors = {EpochKey(*key): Cursor(**fields) for key, fields in self._snapshot["cursors"].items()}
         strategy.catch_up(self._snapshot)
+
+    def _finish_catching_up(self, strategy: Strategy) -> None:
+        """Load the snapshot, and warn about the script's state that it does not contain."""
+        snapshot, objects = self._snapshot, state.find_script_objects()
+        self.replica.refresh()
+        try:
+            state.load_training_state(self.replica, objects, snapshot)
+        except ValueError as error:
+            strategy.group.fail(str(error))
+        outside = outside_modules.summarize(self.replica, objects.modules)
+        if layer := outside_modules.find_outdated(outside, snapshot["outside"]):
+            strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))
+        integers = counters.find_integers(self.replica)
+        if lagging := counters.find_lagging(integers, snapshot["integers"], snapshot["counts"]):
+            strategy.group.warn_once("counters", _LAGGING_COUNTERS.format(", ".join(lagging)))
+        self._snapshot, strategy.is_catching_up = {}, False
 
     def _rejoin(self, strategy: Strategy) -> None:
         strategy.group.rejoin()
@@ -246,9 +259,8 @@ class Session:
             os._exit(FAILURE_EXIT_CODE)  # `atexit` ignores `SystemExit`.
 
     def _fail_to_catch_up(self, group: Group) -> NoReturn:
-        fields = (key.split("/", 3) for key in self._cursors)
-        epochs = sorted({stream + f" ({position})" * bool(position) for stream, _, _, position in fields})
-        group.fail(_POSITION_NOT_FOUND.format(" and ".join(epochs)))
+        epochs = {key.stream + f" ({key.script_position})" * bool(key.script_position) for key in self._cursors}
+        group.fail(_POSITION_NOT_FOUND.format(" and ".join(sorted(epochs))))
 
     def _check_shareable(self, options: Options) -> None:
         if options.coordinator != self.options.coordinator:
@@ -322,9 +334,18 @@ class Session:
 
     def _take_snapshot(self) -> bytes:
         assert self._strategy is not None
-        counters = self._strategy.snapshot() | {"ordinal": self._strategy.group.ordinal, "setup": self._setup}
-        progress = self.sampler.progress()
+        objects, cursors = state.find_script_objects(), self.sampler.cursors()
         # If this process joined late too, it has not trained on the earlier epochs itself.
-        progress["skip"] += sorted(self._skipped_epochs | (self._cursors.keys() - progress["cursors"].keys()))
-        summaries = {"datasets": self.sampler.datasets, "outside": outside_modules.summarize(self.replica)}
-        return dumps(state.training_state(self.replica) | progress | counters | summaries)
+        finished = (self.sampler.trained | self._skipped_epochs | self._cursors.keys()) - cursors.keys()
+        delivered = [epoch.delivered for epoch in self.sampler.current if epoch.delivered]
+        script = {
+            "ordinal": self._strategy.group.ordinal,
+            "setup": self._setup,
+            "skip": [tuple(key) for key in finished],
+            "cursors": {tuple(key): vars(cursor) for key, cursor in cursors.items()},
+            "datasets": self.sampler.datasets,
+            "outside": outside_modules.summarize(self.replica, objects.modules),
+            "integers": counters.find_integers(self.replica),
+            "counts": [self._strategy.steps, self.sampler.batches, *delivered],
+        }
+        return dumps(state.training_state(self.replica, objects) | self._strategy.snapshot() | script)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,6 +15,23 @@ from .._optimizer_state import load_exactly, match_by_name, names_by_group
 from .replica import Replica
 
 State = dict[str, Any]
+
+
+class ScriptObjects(NamedTuple):
+    """Objects that the script need not pass to `join`."""
+
+    modules: list[nn.Module]
+    optimizers: list[Optimizer]
+    scalers: list[Any]
+
+
+def find_script_objects() -> ScriptObjects:
+    """Scan the heap, which is slow. This runs only when a worker joins late."""
+    gc.collect()
+    kinds = (nn.Module, Optimizer, getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler))
+    found = [each for each in gc.get_objects() if issubclass(type(each), kinds)]
+    modules, optimizers, scalers = ([each for each in found if issubclass(type(each), kind)] for kind in kinds)
+    return ScriptObjects(modules, optimizers, [scaler for scaler in scalers if scaler.is_enabled()])
 
 
 def model_state(replica: Replica) -> State:
@@ -102,7 +119,7 @@ def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
                 group[key] = tuple(value) if isinstance(value, list) else value
 
 
-def training_state(replica: Replica) -> State:
+def training_state(replica: Replica, objects: ScriptObjects) -> State:
     """Return everything that a late joiner needs in order to take the same next step."""
     return {
         **model_state(replica),
@@ -112,13 +129,13 @@ def training_state(replica: Replica) -> State:
             for name, parameter in replica.parameters().items()
             if parameter.grad is not None
         },
-        "scalers": [scaler.state_dict() for scaler in _grad_scalers()],
+        "scalers": [scaler.state_dict() for scaler in objects.scalers],
     }
 
 
-def load_training_state(replica: Replica, state: State) -> None:
+def load_training_state(replica: Replica, objects: ScriptObjects, state: State) -> None:
     """Load the result of `training_state`."""
-    optimizers = [optimizer for optimizer in instances(Optimizer) if replica.slots_of(optimizer)]
+    optimizers = [optimizer for optimizer in objects.optimizers if replica.slots_of(optimizer)]
     for optimizer in optimizers:
         saved = state["optimizers"].get(replica.optimizer_key(optimizer))
         if saved is not None and "state" not in saved:
@@ -133,19 +150,8 @@ def load_training_state(replica: Replica, state: State) -> None:
         parameter.grad = None if gradient is None else gradient.to(parameter.device)
     if any(other != state["scalers"][0] for other in state["scalers"]):
         raise ValueError("a late joiner does not support several GradScalers with different states; use one")
-    for scaler in _grad_scalers() if state["scalers"] else []:
+    for scaler in objects.scalers if state["scalers"] else []:
         scaler.load_state_dict(state["scalers"][0])
-
-
-def _grad_scalers() -> list[Any]:
-    kind = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
-    return [scaler for scaler in instances(kind) if scaler.is_enabled()]
-
-
-def instances(kind: type) -> list[Any]:
-    """Find objects that the script never passes to `join`. This scan runs only when a worker joins late."""
-    gc.collect()
-    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
 
 
 def _drop_unportable(state: State) -> State:

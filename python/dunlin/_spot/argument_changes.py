@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from .._references import MISSING, NAMESPACES, is_library, slots_of
 from .codec import describe
 from .nested import LEAF_TYPES
-from .references import MISSING, NAMESPACES, is_library, slots_of
 from .watchers import assign_attribute, assign_item, has_same_items, replace_items
 
 _COLLECTIONS = (list, set, deque)

@@ -122,7 +122,10 @@ class Constants:
         return kept, origin | {"checksums": checksums}
 
     def _compare_base_model(self, context: dict[str, Any]) -> None:
-        """Records an edit if the weights come from another pretrained model, not merely from another path."""
+        """Records an edit if the weights come from another pretrained model, not merely from another path.
+
+        Unlike `_StartingWeights`, this is exact, so it also detects a fine-tuned variant, and needs no checkpoint.
+        """
         own, earlier = self._context.get("largest"), context.get("largest")
         if own and earlier and own[1] != earlier[1] and context["pretrained"] != self._context["pretrained"]:
             self._other_base = own[0]

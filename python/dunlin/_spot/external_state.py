@@ -19,10 +19,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from . import watchers
-from .mentions import mentioned_names
-from .module_state import MODULE_INTERNALS, is_small_constant
-from .references import (
+from .._references import (
     NAMESPACES,
     Named,
     captured_objects,
@@ -32,6 +29,9 @@ from .references import (
     slots_of,
     wrapped_objects,
 )
+from . import watchers
+from .mentions import mentioned_names
+from .module_state import MODULE_INTERNALS, is_small_constant
 from .watchers import Watcher, join
 
 #: The size above which a container is taken for data, and the size up to which its items are searched too.

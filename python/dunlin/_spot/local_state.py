@@ -11,10 +11,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._references import Named
 from .external_state import ExternalState
 from .module_state import Entry, ModuleState
 from .nested import differentiable, map_tensors
-from .references import Named
 from .watchers import Watcher, Write
 
 #: The size up to which a container is compared after every pass, and the number of objects that are.

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._references import MISSING
 from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
 from .dataflow import version_of
-from .references import MISSING
 from .watchers import DICT_TYPES, Write, assign_item, changed_keys
 
 #: The size above which a dict is taken for data, such as a vocabulary.

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._references import MISSING, Named, captured_objects, cell_contents, is_library, slots_of, wrapped_objects
 from .codec import raw_bytes
 from .paging import page_out
-from .references import MISSING, Named, captured_objects, cell_contents, is_library, slots_of, wrapped_objects
 
 #: The approximate number of values that are compared per tensor or list of scalars, because training waits for that.
 _SAMPLED_VALUES = 1024

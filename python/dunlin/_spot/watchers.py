@@ -14,9 +14,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._references import MISSING
 from .buffers import identical, overwrite
 from .dataflow import version_of
-from .references import MISSING
 
 #: The types that count as dicts. Other subclasses may run code when they are read.
 DICT_TYPES = (dict, defaultdict, OrderedDict, Counter)

@@ -4,12 +4,14 @@ import copy
 import os
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 
 import dunlin
 import pytest
 import torch
 from join_support import Failure, await_all_ranks, await_joiner, classification, die, launch, mlp, sgd, train
 from torch import nn
+from tqdm import tqdm
 
 SAMPLES = 96
 
@@ -93,6 +95,44 @@ def train_with_an_average(is_joined):
 @pytest.mark.parametrize("is_joined", [True, False])
 def test_a_replacement_warns_about_an_outdated_moving_average(is_joined):
     assert launch(train_with_an_average, is_joined, replace=True) == [False, not is_joined]
+
+
+class CountingLayer(nn.Identity):
+    """Counts its calls in a plain attribute, as a layer with an annealed temperature may."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def forward(self, inputs):
+        """Returns the inputs."""
+        self.calls += 1
+        return inputs
+
+
+def train_with_counters(strategy):
+    messages = []
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    model, resumed_step, progress = mlp(CountingLayer()), 1000, SimpleNamespace(counts={"updates": 0})
+    flock = dunlin.join(model, optimizer := sgd(model), strategy)
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1000)
+    for epoch in range(3):
+        for index, batch in enumerate(tqdm(loader, mininterval=0)):
+            if epoch == 1 and index >= 3:
+                replace_rank_1(flock)
+            train(model, optimizer, [batch])
+            scheduler.step()
+            resumed_step += 1
+            progress.counts["updates"] += 1
+    flock.leave()
+    return [message.split(": ")[2].split(". ")[0].split(", ") for message in messages if "counters lag" in message]
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "local:2"])
+def test_a_replacement_names_the_counters_that_lag(strategy):
+    counters = ["index", "model.1.calls", "progress.counts['updates']", "resumed_step"]
+    assert launch(train_with_counters, strategy, replace=True) == [[], [counters]]
 
 
 def find_last_batch():

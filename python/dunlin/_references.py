@@ -1,4 +1,4 @@
-"""Lists the objects that a Python object refers to, for the searches of `external_state` and `reachable_state`."""
+"""Lists the objects that a Python object refers to, for searches through a script's state."""
 
 import sys
 from argparse import Namespace
