@@ -5,7 +5,7 @@
 //! appearance. In other data, a value gets the feature that it has in the training data.
 
 use super::columns::{Plan, Role};
-use super::hashing::{Hashing, Sketch, hashed_features};
+use super::hashing::{Hashing, ValueSample, hashed_features};
 use super::parse_stats::SkippedValues;
 use super::vocabulary::{Vocabulary, canonical, has_variants};
 use crate::collective::{Assignment, Indexer, Keys};
@@ -122,9 +122,9 @@ impl Encoder {
         }
     }
 
-    /// Returns a sketch of the values of each column, if they are hashed.
-    pub(super) fn sketches(&self) -> &[Sketch] {
-        self.hashing.as_ref().map_or(&[], |hashing| &hashing.sketches)
+    /// Returns a sample of the values of each column, if they are hashed.
+    pub(super) fn samples(&self) -> &[ValueSample] {
+        self.hashing.as_ref().map_or(&[], |hashing| &hashing.samples)
     }
 
     /// Implements [`Encoder::encode`] for a `value` that is not in the dictionary and belongs in `slot`.

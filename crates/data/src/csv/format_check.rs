@@ -5,7 +5,7 @@
 //! patterns reveal a change of notation, even in a single row of a column with millions of values.
 
 use super::columns::{Plan, Role};
-use super::hashing::{Sketch, hashed_features};
+use super::hashing::{Sketch, ValueSample, hashed_features};
 use super::parser::ParsedSplit;
 use super::vocabulary::{canonical, normalize};
 use crate::columnar::directory_values;
@@ -24,11 +24,15 @@ const MIN_VALUES_PER_PATTERN: usize = 8;
 /// The number of unseen values in a sketch that rules out chance, even if half of a column's values are always new.
 const CONCLUSIVE_UNSEEN_VALUES: usize = 8;
 
+/// The number of sampled values that must have an unfamiliar pattern, unless most of the first rows have one. A pattern that
+/// is this common would almost certainly have been sampled in training.
+const CONCLUSIVE_UNFAMILIAR_VALUES: usize = 8;
+
 /// What the schema stores about the values of a hashed column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ColumnSummary {
     sketch: Sketch,
-    /// The [`pattern`] of each value in the first rows; empty if they are too varied.
+    /// The [`pattern`] of each value in the first rows and in the sketch; empty if they are too varied.
     patterns: BTreeSet<String>,
 }
 
@@ -48,7 +52,7 @@ impl ColumnSummary {
 /// A hashed column of the table that has been parsed.
 struct HashedColumn<'a> {
     name: String,
-    sketch: Sketch,
+    sample: ValueSample,
     /// The values in the first rows.
     first_values: Vec<&'a str>,
     /// The values in the names of `key=value` directories.
@@ -70,16 +74,16 @@ impl<'a> FormatCheck<'a> {
             return Ok(FormatCheck(Vec::new()));
         }
         let categories = &plan.names.categories;
-        let sketches =
-            splits.assignment.fold(vec![Sketch::default(); categories.len()], |split, sketches| {
-                sketches
+        let samples =
+            splits.assignment.fold(vec![ValueSample::default(); categories.len()], |split, samples| {
+                samples
                     .iter_mut()
-                    .zip(parsed[split].categories.sketches())
+                    .zip(parsed[split].categories.samples())
                     .for_each(|(all, own)| all.merge(own));
                 Ok(())
             })?;
         let directories: BTreeSet<_> = splits.file_names().into_iter().flat_map(directory_values).collect();
-        let column = |(index, sketch)| {
+        let column = |(index, sample)| {
             let position = plan.roles.iter().position(|role| *role == Role::Categorical(index))?;
             let fields = first_rows.iter().filter_map(|row| row.fields.get(position)).map(String::as_str);
             let first_values = fields.filter(|field| !is_missing(field)).collect();
@@ -87,9 +91,9 @@ impl<'a> FormatCheck<'a> {
             let own_directories =
                 directories.iter().filter(|(key, value)| *key == name && !is_missing(value));
             let directory_values = own_directories.map(|(_, value)| value.clone()).collect();
-            Some(HashedColumn { name, sketch, first_values, directory_values })
+            Some(HashedColumn { name, sample, first_values, directory_values })
         };
-        Ok(FormatCheck(sketches.into_iter().enumerate().filter_map(column).collect()))
+        Ok(FormatCheck(samples.into_iter().enumerate().filter_map(column).collect()))
     }
 
     /// Compares the data with the training data of the model or its parent, and stores the summaries of training data in
@@ -114,19 +118,18 @@ impl<'a> FormatCheck<'a> {
 
 impl HashedColumn<'_> {
     /// Returns the summary of these values and those of the `parent`, whose weights remain in the model.
-    fn summarize(mut self, parent: Option<&ColumnSummary>) -> ColumnSummary {
+    fn summarize(self, parent: Option<&ColumnSummary>) -> ColumnSummary {
         let mut patterns: BTreeSet<String> = self.first_values.iter().map(|value| pattern(value)).collect();
         let mut is_representative = patterns.len() * MIN_VALUES_PER_PATTERN <= self.first_values.len();
+        patterns.extend(self.sample.iter().map(|(_, value)| pattern(value)));
+        let mut sketch = self.sample.sketch;
         if let Some(parent) = parent {
-            self.sketch.merge(&parent.sketch);
+            sketch.merge(&parent.sketch);
             is_representative =
                 !parent.patterns.is_empty() && (is_representative || patterns.is_subset(&parent.patterns));
             patterns.extend(parent.patterns.iter().cloned());
         }
-        ColumnSummary {
-            sketch: self.sketch,
-            patterns: if is_representative { patterns } else { BTreeSet::new() },
-        }
+        ColumnSummary { sketch, patterns: if is_representative { patterns } else { BTreeSet::new() } }
     }
 
     /// Returns a warning if two values share a feature only because they are the same number or boolean.
@@ -156,18 +159,25 @@ impl HashedColumn<'_> {
             ));
         }
         let is_unfamiliar =
-            |value: &&&str| !training.patterns.is_empty() && !training.patterns.contains(&pattern(value));
-        let unfamiliar: Vec<&&str> = self.first_values.iter().filter(is_unfamiliar).collect();
+            |value: &&str| !training.patterns.is_empty() && !training.patterns.contains(&pattern(value));
+        let unfamiliar: Vec<&str> = self.first_values.iter().copied().filter(is_unfamiliar).collect();
+        // The sample also covers later rows and files.
+        let possibly_unseen =
+            self.sample.iter().filter(|(hash, _)| training.sketch.contains(*hash) != Some(true));
+        let sampled: Vec<&str> = possibly_unseen.map(|(_, value)| value).filter(is_unfamiliar).collect();
         let answers: Vec<Option<bool>> =
-            self.sketch.hashes().map(|hash| training.sketch.contains(hash)).collect();
+            self.sample.iter().map(|(hash, _)| training.sketch.contains(hash)).collect();
         let [seen, unseen] =
             [true, false].map(|answer| answers.iter().filter(|other| **other == Some(answer)).count());
         let differs = match (seen, unseen) {
             (1.., 0) => false,
             (0, 1..) if unseen >= CONCLUSIVE_UNSEEN_VALUES.min(answers.len().div_ceil(2)) => true,
-            _ => 2 * unfamiliar.len() > self.first_values.len(),
+            _ => {
+                2 * unfamiliar.len() > self.first_values.len()
+                    || sampled.len() >= CONCLUSIVE_UNFAMILIAR_VALUES
+            }
         };
-        let example = unfamiliar.first().copied().or(self.first_values.first());
+        let example = unfamiliar.first().or(sampled.first()).or(self.first_values.first());
         let example =
             example.map_or(String::new(), |value| format!(", such as {:?},", excerpt(value.as_bytes())));
         differs.then(|| {
@@ -224,6 +234,16 @@ mod tests {
             warnings(|index| format!("{index}0000000000000000"), |index| format!("{index}e+16"), 3..4).len(),
             1
         );
+    }
+
+    #[test]
+    fn changed_notation_is_reported_in_later_rows() {
+        for distinct in [50, 10_000] {
+            let spell =
+                |index| TIMESTAMP(index % distinct).replace(' ', if index < 5000 { " " } else { "T" });
+            let found = warnings(TIMESTAMP, spell, 0..10_000);
+            assert!(matches!(&found[..], [text] if text.contains("T10:")), "{found:?}");
+        }
     }
 
     #[test]

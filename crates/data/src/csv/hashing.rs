@@ -6,6 +6,7 @@ use super::vocabulary::{canonical, is_boolean, normalize};
 use crate::Reader;
 use dunlin_text::is_missing_bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use twox_hash::XxHash3_64;
 
 /// The number of leading bits of a hash that select its bucket in a [`Sketch`].
@@ -16,7 +17,7 @@ const EMPTY_BUCKET: u64 = u64::MAX;
 pub(super) struct Hashing {
     seeds: Vec<u64>,
     /// The values of each column that have been hashed.
-    pub(super) sketches: Vec<Sketch>,
+    pub(super) samples: Vec<ValueSample>,
     mask: u64,
     first_feature: u32,
     /// False for earlier models, which hash the [`canonical`] spelling.
@@ -42,7 +43,7 @@ impl Hashing {
         let categories = plan.names.categories.iter();
         Some(Hashing {
             seeds: categories.map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect(),
-            sketches: vec![Sketch::default(); plan.names.categories.len()],
+            samples: vec![ValueSample::default(); plan.names.categories.len()],
             mask: count as u64 - 1,
             first_feature: plan.numeric_count as u32,
             normalizes: !reader.options.has_legacy_hashing(),
@@ -71,7 +72,7 @@ impl Hashing {
     #[inline(always)]
     fn hash(&mut self, column: usize, spelling: &[u8]) -> u32 {
         let hash = XxHash3_64::oneshot_with_seed(self.seeds[column], spelling);
-        self.sketches[column].add(hash);
+        self.samples[column].add(hash, spelling);
         self.first_feature + (hash & self.mask) as u32
     }
 }
@@ -87,7 +88,6 @@ impl Sketch {
         (hash >> (u64::BITS - BUCKET_BITS)) as usize
     }
 
-    #[inline(always)]
     fn add(&mut self, hash: u64) {
         let smallest = &mut self.0[Sketch::bucket(hash)];
         *smallest = hash.min(*smallest);
@@ -105,6 +105,38 @@ impl Sketch {
     pub(super) fn contains(&self, hash: u64) -> Option<bool> {
         let smallest = self.0[Sketch::bucket(hash)];
         (hash <= smallest).then_some(hash == smallest)
+    }
+}
+
+/// A [`Sketch`] with the values that its hashes belong to: a uniform sample of the distinct values.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct ValueSample {
+    pub(super) sketch: Sketch,
+    /// The value in each bucket that is not empty.
+    values: BTreeMap<usize, String>,
+}
+
+impl ValueSample {
+    #[inline(always)]
+    fn add(&mut self, hash: u64, value: &[u8]) {
+        if self.sketch.contains(hash) == Some(false) {
+            self.replace(hash, value);
+        }
+    }
+
+    #[cold]
+    fn replace(&mut self, hash: u64, value: &[u8]) {
+        self.sketch.add(hash);
+        self.values.insert(Sketch::bucket(hash), String::from_utf8_lossy(value).into_owned());
+    }
+
+    pub(super) fn merge(&mut self, other: &ValueSample) {
+        other.iter().for_each(|(hash, value)| self.add(hash, value.as_bytes()));
+    }
+
+    /// Returns the hashes and their values.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.sketch.hashes().zip(self.values.values().map(String::as_str))
     }
 }
 
