@@ -29,6 +29,8 @@ pub(super) struct ParseStats {
     pub(super) unusable_values: BTreeMap<usize, SkippedValues>,
     /// Text that counts as missing in a categorical column or a data frame, by column position.
     pub(super) missing_markers: BTreeMap<usize, SkippedValues>,
+    /// The first category of each column that is a float too large to be exact, by column position.
+    pub(super) rounded_categories: BTreeMap<usize, String>,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.
     pub(super) footnotes: u64,
@@ -56,6 +58,8 @@ impl ParseStats {
         self.unlabeled_rows += next.unlabeled_rows;
         merge_skipped(&mut self.unusable_values, next.unusable_values);
         merge_skipped(&mut self.missing_markers, next.missing_markers);
+        self.rounded_categories =
+            next.rounded_categories.into_iter().chain(self.rounded_categories).collect();
         self.repeated_headers += next.repeated_headers;
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
@@ -104,6 +108,13 @@ impl ParseStats {
         }
         for (position, values) in &self.missing_markers {
             warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
+        }
+        for (position, value) in &self.rounded_categories {
+            warnings.push(format!(
+                "column {:?}: categories such as {value} are floating-point numbers that may have been rounded, which \
+                 merges or splits them; save them as integers or text",
+                column(position)
+            ));
         }
         if self.repeated_headers > 0 {
             warnings.push(format!("skipped {}", count_with_noun(self.repeated_headers, "repeated header")));
