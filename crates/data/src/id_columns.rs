@@ -4,14 +4,17 @@
 //! second time, which preserves the difference between integers and text.
 
 use crate::column_lookup;
-use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration};
+use crate::columnar::{
+    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, varying_keys,
+};
 use crate::container::is_columnar;
 use crate::decode_errors::add_location;
 use crate::input::Input;
-use crate::messages::unknown_name_error;
+use crate::messages::{join_truncated, unknown_name_error};
 use crate::parse::ParseResult;
+use crate::ratings::{find_training_user, is_user_name};
 use crate::splits::{FileSet, Manifest};
-use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage, timestamp};
+use crate::{ChunkLocation, Schema, Scratch, ScratchFile, multi_file, storage, timestamp};
 use arrow_array::Array;
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
@@ -179,9 +182,8 @@ impl IdColumns {
             if !file.has_rows()? {
                 continue;
             }
-            let stored = file.schema().fields().iter().map(|field| field.name().as_str());
             let implicit = implicit_columns(&file);
-            let header: Vec<&str> = stored.chain(implicit.iter().map(|(name, _)| name.as_str())).collect();
+            let header = column_names(&file, &implicit);
             let positions = match &selected {
                 Some(names) => {
                     positions(names, &header, 0).map_err(|error| Error::Data(format!("{name}: {error}")))?
@@ -224,14 +226,15 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
     names.iter().map(position).collect()
 }
 
-/// Returns the IDs in a text file with one per line, in standard input (`-`), or in Parquet or Arrow files with one column.
-/// It skips nulls and empty lines, and removes the quotes in a `.csv` file.
+/// Returns the user IDs in a text file with one per line, in standard input (`-`), or in Parquet or Arrow files. These need
+/// a single column, or the user column of the `training` data. It skips nulls and empty lines, and removes the quotes in a
+/// `.csv` file.
 ///
 /// # Errors
-/// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has several columns, or has
+/// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has no such column, or has
 /// floats that are too large to be exact.
-pub fn read_ids(source: &str) -> Result<Vec<String>> {
-    if let Some(ids) = read_columnar_ids(source)? {
+pub fn read_ids(source: &str, training: &Schema) -> Result<Vec<String>> {
+    if let Some(ids) = read_columnar_ids(source, training)? {
         return Ok(ids);
     }
     // `Input::open` would report a missing file with another exit code.
@@ -254,10 +257,11 @@ pub fn read_ids(source: &str) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Returns the non-null IDs in Parquet or Arrow files with one column, or `None` if `source` has another kind of file.
-fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
+/// Returns the non-null user IDs in Parquet or Arrow files, or `None` if `source` has another kind of file.
+fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<Vec<String>>> {
     let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
     storage::table_formats::check(source, &files)?;
+    let has_keys = !varying_keys(files.iter().map(String::as_str).collect()).is_empty();
     let mut ids = Vec::new();
     for name in files {
         let file = match storage::metadata(&name)? {
@@ -265,10 +269,20 @@ fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
             Some(metadata) if is_columnar(&name)? => BatchFile::open(&name, metadata.bytes)?,
             _ => return Ok(None),
         };
-        let [position] = file.named_columns()[..] else {
-            return Err(Error::Data(format!("{name}: expected a single column of IDs")));
+        let implicit = implicit_columns(&file);
+        let header: Vec<String> = column_names(&file, &implicit).into_iter().map(String::from).collect();
+        let position = match (find_training_user(&header, training), &file.named_columns()[..]) {
+            (Some(position), _) => position,
+            // The users may be in the names of the directories instead.
+            (None, [only]) if !has_keys || is_user_name(&header[*only]) => *only,
+            _ => {
+                return Err(Error::Data(format!(
+                    "{name}: expected a single column of IDs, or the user column of the training data; found {}",
+                    join_truncated(header.into_iter())
+                )));
+            }
         };
-        for_each_batch(&file, &[position], &[], |_, columns| {
+        for_each_batch(&file, &[position], &implicit, |_, columns| {
             if let Some(id) = columns[0].find_rounded_integer() {
                 return Err(Error::Data(format!(
                     "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
@@ -295,6 +309,12 @@ fn implicit_columns(file: &BatchFile) -> Vec<(String, ImplicitColumn)> {
         directory_values(file.name).into_iter().map(|(key, value)| (key, ImplicitColumn::Directory(value)));
     let index = RangeIndex::of(file.schema()).map(|index| (index.name.clone(), ImplicitColumn::Index(index)));
     directories.chain(index).collect()
+}
+
+/// Returns the names of the stored columns of `file`, followed by those of the `implicit` ones.
+fn column_names<'a>(file: &'a BatchFile, implicit: &'a [(String, ImplicitColumn)]) -> Vec<&'a str> {
+    let stored = file.schema().fields().iter().map(|field| field.name().as_str());
+    stored.chain(implicit.iter().map(|(name, _)| name.as_str())).collect()
 }
 
 /// Calls `visit` with the number of rows in each batch and its columns at `positions`. The `implicit` columns follow the

@@ -35,14 +35,15 @@ use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema,
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
 pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
 pub(crate) use columns::RatingsEvidence;
-pub(crate) use columns::find_named_columns;
 use columns::{ABSENT, ColumnPositions, ITEM, RATING, USER};
+pub(crate) use columns::{find_named_columns, is_user_name};
 use dunlin_error::{Error, Result};
 use dunlin_text::{
     Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
 };
 use ids::Ids;
 use layout::Layout;
+pub(crate) use matching::find_training_user;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
@@ -54,6 +55,9 @@ const OTHER_ROLE: u8 = 3;
 
 /// The hint for training data that has users and items but no ratings.
 const NO_RATINGS_HINT: &str = "; `dunlin train implicit` learns from users and items alone";
+
+/// The advice for options that select the columns of other tables.
+pub(crate) const SELECT_COLUMNS: &str = "use --columns user=NAME,item=NAME,rating=NAME";
 
 /// The error for a row to predict that has no values and is followed by other rows.
 const EMPTY_ROW_ERROR: &str = "the row has no user and no item; add --missing drop";
@@ -176,6 +180,7 @@ struct ParseStats {
     rows: u64,
     /// The number of empty rows at the ends of the files.
     trailing_empty_rows: u64,
+    repeated_headers: u64,
     /// The zero-based positions of the rows that were dropped because of missing values.
     dropped_rows: Vec<u64>,
     /// The number of user-item pairs without a rating.
@@ -189,6 +194,7 @@ impl ParseStats {
         self.dropped_rows.extend(next.dropped_rows.iter().map(|row| self.rows + row));
         self.rows += next.rows;
         self.trailing_empty_rows += next.trailing_empty_rows;
+        self.repeated_headers += next.repeated_headers;
         self.unrated += next.unrated;
         for (first, later) in self.rounded_ids.iter_mut().zip(next.rounded_ids) {
             *first = first.take().or(later);
@@ -201,6 +207,8 @@ impl ParseStats {
 struct RatingsParser {
     format: LineFormat,
     columns: ColumnPositions,
+    /// The fields of a repeated header. It is empty if there is none, or if it cannot be told from a row.
+    header: Vec<Vec<u8>>,
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
@@ -239,10 +247,14 @@ impl RatingsParser {
             constant_rating,
             current_item: None,
         };
+        let is_text = dialect.names.iter().all(|name| parse_number(name, Decimals::Plain).is_none());
+        let names = dialect.names.iter().filter(|_| is_text && !reader.legacy_rules);
+        let header = names.map(|name| name.clone().into_bytes()).collect();
         let (splitter, missing) = (FieldSplitter::new(dialect.separator), options.missing);
         RatingsParser {
             format,
             columns,
+            header,
             missing,
             keeps_empty_rows: is_prediction,
             pending_empty_rows: 0,
@@ -271,6 +283,7 @@ impl RatingsParser {
         RatingsParser {
             format,
             columns,
+            header: Vec::new(),
             missing: options.missing,
             keeps_empty_rows: false,
             pending_empty_rows: 0,
@@ -292,7 +305,9 @@ impl RatingsParser {
             return self.builder.add_integers(ids, rating);
         }
         match self.format.parse_fast(line) {
-            Some((user, item, rating)) if !self.lacks_id(user, item) => self.builder.add(user, item, rating),
+            Some((user, item, rating)) if !self.lacks_id(user, item) && !self.may_be_header(user) => {
+                self.builder.add(user, item, rating)
+            }
             _ => self.parse_slow(line),
         }
     }
@@ -307,7 +322,12 @@ impl RatingsParser {
             || (self.missing == Missing::Drop && (is_marker(user) || is_marker(item)))
     }
 
-    /// Parses a line that is blank, starts an item's block, contains quotes or is invalid.
+    #[inline(always)]
+    fn may_be_header(&self, user: &[u8]) -> bool {
+        self.header.get(self.columns.by_role[USER]).is_some_and(|name| name == user)
+    }
+
+    /// Parses a line that is blank, repeats the header, starts an item's block, contains quotes or is invalid.
     #[cold]
     fn parse_slow(&mut self, line: &[u8]) -> ParseResult<()> {
         if let Some(item) = parse_item_line(line).filter(|_| self.format.current_item.is_some()) {
@@ -330,6 +350,10 @@ impl RatingsParser {
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
         let (user, item, rating) =
             (field(USER), self.format.current_item.as_deref().unwrap_or(field(ITEM)), field(RATING));
+        if fields == self.header {
+            self.stats.repeated_headers += 1;
+            return Ok(());
+        }
         let has_valid_width = self.columns.width.contains(&fields.len())
             || fields
                 .get(*self.columns.width.end()..)
@@ -453,6 +477,9 @@ fn finish(
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };
     remarks.extend(dropped_rows_warning(&stats.dropped_rows));
+    if stats.repeated_headers > 0 {
+        remarks.push(format!("skipped {}", count_with_noun(stats.repeated_headers, "repeated header")));
+    }
     if stats.trailing_empty_rows > 0 {
         let rows = count_with_noun(stats.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));

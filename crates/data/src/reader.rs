@@ -506,8 +506,10 @@ impl<'a> Reader<'a> {
             && !self.options.ignores_labels()
             && loaded.notes.unlabelled > 0
         {
+            let is_ratings = loaded.data.shape.kind == Kind::Ratings;
+            let option = if is_ratings { "--columns rating=NAME" } else { "--label NAME" };
             return Err(Error::Data(format!(
-                "{}: {} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
+                "{}: {} without a label to compare with (`dunlin predict` needs no labels; {option} \
                  selects the label column)",
                 splits.name(),
                 count_with_noun(loaded.notes.unlabelled, "row")
@@ -681,7 +683,11 @@ pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOption
         let expected: Vec<&str> = expected.iter().map(|expected| expected.name()).collect();
         if is_given && !expected.contains(&format) {
             let expected = expected.join(" and ");
-            return Err(Error::Usage(format!("{flag} applies to {expected} files; {name} is {format}")));
+            let has_advice = format == Format::Ratings.name() && matches!(flag, "--label" | "--ignore");
+            let advice = if has_advice { format!(", so {}", ratings::SELECT_COLUMNS) } else { String::new() };
+            return Err(Error::Usage(format!(
+                "{flag} applies to {expected} files; {name} is {format}{advice}"
+            )));
         }
     }
     Ok(())

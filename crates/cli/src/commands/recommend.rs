@@ -105,7 +105,7 @@ impl Recommend {
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            let ids = read_ids(&file.to_string_lossy())?;
+            let ids = read_ids(&file.to_string_lossy(), saved_model.schema())?;
             let is_header =
                 |id: &String| saved_model.schema().has_named_column(id) && !known_ids.contains(id);
             let header_lines = usize::from(ids.first().is_some_and(is_header));

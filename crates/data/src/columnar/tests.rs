@@ -565,3 +565,44 @@ fn decimal_categories_do_not_depend_on_their_scale() {
     let (data, _) = read_with_notes(&directory.path(""), &options, None).unwrap();
     assert_eq!(data.names.columns, ["size=1.5", "size=10"]);
 }
+
+#[test]
+fn an_ignored_column_is_never_read_as_part_of_a_rating() {
+    let read_ignoring = |ignored: &str| {
+        let columns = ["row", "who", "what", "stars"].map(|name| (name, integers(&[1, 2, 3])));
+        let mut options =
+            ReadOptions { kind: Some(Kind::Ratings), ignore: vec![ignored.into()], ..one_block() };
+        options.set("columns", &["item=what".into(), "user=who".into()]).unwrap();
+        read(columns.into(), &options)
+    };
+    assert_rejected(read_ignoring("stars"), &["\"stars\" would be read as the rating", "--columns"]);
+    assert_eq!(read_ignoring("row").unwrap().0.shape.samples, 3);
+}
+
+#[test]
+fn categories_that_may_have_been_rounded_are_reported() {
+    for (largest, count) in [(2.0_f64.powi(60), 1), (2.0_f64.powi(52), 0)] {
+        let floats: ArrayRef = Arc::new(Float64Array::from(vec![1.5, 2.0, largest]));
+        let options = ReadOptions { categorical: vec!["c".into()], ..one_block() };
+        let (_, notes) = read(vec![("c", floats), ("label", integers(&[0, 1, 0]))], &options).unwrap();
+        assert_eq!(notes.warnings().iter().filter(|text| text.contains("rounded")).count(), count);
+    }
+}
+
+#[test]
+fn user_ids_may_be_directory_keys() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
+    let training = crate::testing::read_csv(Reader::new(&options), "user,item,rating\n1,2,3\n2,3,4\n").schema;
+    let read_ids = |key: &str, column: &str| {
+        let directory = TestDir::new();
+        for id in [1, 2] {
+            let part = encode(vec![(column, integers(&[id + 50]))], 3, 2);
+            std::fs::create_dir_all(directory.path(&format!("users/{key}={id}"))).unwrap();
+            directory.write(&format!("users/{key}={id}/part.parquet"), &part);
+        }
+        crate::read_ids(&directory.path("users"), &training)
+    };
+    assert_eq!(read_ids("user", "segment").unwrap(), ["1", "2"]);
+    assert_eq!(read_ids("day", "customer_id").unwrap(), ["51", "52"]);
+    assert!(read_ids("who", "segment").unwrap_err().to_string().contains("found segment, who"));
+}

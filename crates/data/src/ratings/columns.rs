@@ -186,6 +186,11 @@ pub(super) fn assign_roles_by_name(names: &[String], mut assigned: [Option<usize
     assigned
 }
 
+/// Returns whether `name` is a conventional name for the column of users.
+pub(crate) fn is_user_name(name: &str) -> bool {
+    assign_roles_by_name(&[name.into()], [None; 4])[USER].is_some()
+}
+
 /// The strength of the evidence that a file contains ratings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum RatingsEvidence {

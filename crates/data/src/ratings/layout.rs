@@ -8,11 +8,12 @@ use super::columns::{
 use super::matching::{NewFile, count_known, find_training_columns, training_positions};
 use crate::Schema;
 use crate::collective::Group;
+use crate::column_lookup::by_name_or_position;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::multi_file::include_leading_rows;
 use crate::reader::{Purpose, Reader};
-use dunlin_error::Result;
+use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
 
 /// The number of rows that the layout is inferred from.
@@ -61,6 +62,7 @@ impl Layout {
             training_decimal_comma(reader).filter(|_| reader.options.decimal_comma.is_none());
         let new_file = NewFile { file, dialect: &dialect, sample, reader, group, training_schema };
         let mut columns = new_file.find_columns()?;
+        check_table_options(&dialect, &columns, reader)?;
         let may_have_swapped_ids = new_file.may_have_swapped_ids(columns.by_role);
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, training_schema) {
@@ -108,6 +110,22 @@ impl Layout {
         }
         Ok(Layout { dialect, columns, hints, schema, warning, may_have_swapped_ids })
     }
+}
+
+/// Rejects an evaluation with `--weight`, or with a `--label` that is not the rating. It would ignore them.
+fn check_table_options(dialect: &Dialect, columns: &ColumnPositions, reader: Reader) -> Result<()> {
+    let names = column_names(dialect);
+    let is_rating =
+        |name: &String| by_name_or_position(&names, names.len(), name) == Some(columns.by_role[RATING]);
+    let problem = match (&reader.options.label, &reader.options.weight) {
+        _ if reader.purpose != Purpose::Evaluation => return Ok(()),
+        (Some(label), _) if !is_rating(label) => {
+            format!("--label does not apply to ratings; use --columns rating={label}")
+        }
+        (_, Some(_)) => "--weight does not apply to ratings; remove it".into(),
+        _ => return Ok(()),
+    };
+    Err(Error::Usage(problem))
 }
 
 /// Names the columns of a file without a header after the parent's with the same roles. Inherited options use these names.

@@ -18,6 +18,11 @@ pub(super) fn training_positions(training_schema: &Schema) -> [Option<usize>; 3]
     })
 }
 
+/// Returns the position in `names` of the training file's user column.
+pub(crate) fn find_training_user(names: &[String], training_schema: &Schema) -> Option<usize> {
+    find_training_columns(names, training_schema)[USER]
+}
+
 /// Returns the positions in `names` of the training file's user, item and rating columns.
 pub(super) fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<usize>; 3] {
     training_positions(training_schema).map(|position| {

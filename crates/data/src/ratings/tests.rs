@@ -304,3 +304,31 @@ fn ids_that_were_written_as_floats_are_reported() {
         assert!(!warnings(id).contains("rounded"), "{id}");
     }
 }
+
+#[test]
+fn repeated_headers_are_skipped_unless_they_are_numbers() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), deeds: true, header: Some(true), ..one_block() };
+    for part in ["user,item\n1,2\n3,4\n", "user,item,plays\na,x,1\nb,y,2\n", "\"user\",\"item\"\na,x\nb,y\n"]
+    {
+        let (data, notes) = parse("x", part.repeat(2).as_bytes(), &options).unwrap();
+        assert_eq!((data.shape.rows, data.shape.columns), (2, 2), "{part}");
+        assert!(notes.warnings().contains(&"skipped 1 repeated header".into()), "{part}");
+    }
+    assert_eq!(parse("x", b"0,1\n2,3\n0,1\n", &options).unwrap().0.shape.samples, 2);
+}
+
+#[test]
+fn an_evaluation_rejects_the_options_of_other_tables() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
+    let table = "user,item,rating,truth\n1,2,3,4\n2,3,4,5\n";
+    let train = crate::testing::read_csv(Reader::new(&options), table);
+    let evaluate = |option: &str, value: &str| {
+        let mut options = options.clone();
+        options.set(option, &[value.into()]).unwrap();
+        let reader = Reader::new(&options).for_evaluation(&train.data, &train.schema);
+        reader.read_stream("x", Box::new(table.as_bytes())).map(|loaded| (loaded.data, loaded.notes))
+    };
+    assert_rejected(evaluate("label", "truth"), &["--columns rating=truth"]);
+    assert_rejected(evaluate("weight", "truth"), &["--weight does not apply"]);
+    assert_eq!(evaluate("label", "rating").unwrap().0.shape.samples, 2);
+}

@@ -1,9 +1,9 @@
 //! Reading of ratings from typed columns.
 
-use super::columns::{ABSENT, ITEM, RATING, USER, assign_roles_by_name};
+use super::columns::{ABSENT, ITEM, RATING, ROLES, USER, assign_roles_by_name};
 use super::ids::Ids;
 use super::layout::Layout;
-use super::{ParseStats, RatingsBuilder, find_named_columns};
+use super::{ParseStats, RatingsBuilder, SELECT_COLUMNS, find_named_columns};
 use crate::columnar::{Batch, Cell, FieldKind, IdCache, RowError, Scalars, Table};
 use crate::csv::is_missing_class;
 use crate::parse::{ParseResult, bad_number};
@@ -32,6 +32,17 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
         (reader, splits.group()),
     )?;
     let [user, item, rating] = layout.columns.by_role;
+    let mut used = layout.columns.by_role.into_iter().zip(ROLES);
+    let is_ignored = |position: usize| table.fields.get(position).is_some_and(|field| field.is_ignored);
+    if let Some((position, role)) = used.find(|(position, _)| is_ignored(*position))
+        && reader.is_training()
+        && !reader.legacy_rules
+    {
+        return Err(Error::Data(format!(
+            "{}: column {:?} would be read as the {role}, because --ignore does not apply to ratings; {SELECT_COLUMNS}",
+            table.file, table.fields[position].name
+        )));
+    }
     for (role, position) in [(KeyRole::User, user), (KeyRole::Item, item)] {
         if table.fields[position].is_declared_text {
             layout.schema.declare_text(role);
@@ -51,7 +62,7 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
         positions.iter().map(|position| &table.fields[*position]).find(|field| !field.is_scalar())
     {
         return Err(Error::Data(format!(
-            "{}: column {:?} has neither numbers nor text; use --columns user=NAME,item=NAME,rating=NAME",
+            "{}: column {:?} has neither numbers nor text; {SELECT_COLUMNS}",
             table.file, field.name
         )));
     }
