@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -115,6 +115,7 @@ class LocalSgd:
         if self._has_model(model):
             return
         if self._model_steps:
+            self._warn_about_unaveraged(differing=())
             self._added_at, self._idle = self._steps, IdleParameters(self._interval)
             outer_momentum.discard(self._replica.parameters().values())
             self._strategy.reset()
@@ -378,23 +379,8 @@ class LocalSgd:
                 for name, parameter in model.named_parameters()
             }
         )
-        swapped = [name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in current]
         frozen = [name for name in frozen if name in current]
-        if self._model_steps % self._interval and (removed := self._weights.removed()):
-            group.warn_once(
-                "removed",
-                f"the script removed or replaced parameter {removed[0]} before the last average of the replicas, so "
-                f"any weights computed from it have only the values of rank {group.rank}. To change the averaged "
-                "model, first call model.eval()",
-            )
-        elif swapped:
-            group.warn_once(
-                "swap",
-                f"the script changed parameter {swapped[0]} after the last optimizer step, so rank {group.rank} "
-                "keeps that value instead of the average of the replicas. To change the averaged model, first call "
-                "model.eval()",
-            )
-        elif group.rank == 0 and frozen:
+        if not self._warn_about_unaveraged(current) and group.rank == 0 and frozen:
             group.warn_once(
                 "frozen",
                 f"parameter {frozen[0]} differs between the ranks, because --strategy {self._job.settings.strategy} "
@@ -408,6 +394,26 @@ class LocalSgd:
                 "wrapped a later model, because no optimizer trains it. Wrap all models before training, or average it "
                 "with all_reduce",
             )
+
+    def _warn_about_unaveraged(self, differing: Container[str]) -> bool:
+        """Warn about a parameter that the last average has not replaced, and return whether there is one."""
+        group, is_between_averages = self._job.group, self._model_steps % self._interval
+        if is_between_averages and (removed := self._weights.removed()):
+            group.warn_once(
+                "removed",
+                f"the script removed or replaced parameter {removed[0]} before the last average of the replicas, so "
+                f"any weights computed from it have only the values of rank {group.rank}. To change the averaged "
+                "model, first call model.eval()",
+            )
+            return True
+        if swapped := [name for name in self._weights.unaveraged() if is_between_averages or name in differing]:
+            group.warn_once(
+                "swap",
+                f"the script changed parameter {swapped[0]} after the last optimizer step, so rank {group.rank} "
+                "keeps that value instead of the average of the replicas. To change the averaged model, first call "
+                "model.eval()",
+            )
+        return bool(swapped)
 
     def _answer_requests(self, headers: list[Header]) -> bool:
         requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}

@@ -29,6 +29,7 @@ class TrainedWeights:
         self._buffers: dict[str, Tensor] = {}
         #: The parameters that the script changes between steps and then trains, as when it prunes or clips them.
         self._constrained: set[Slot] = set()
+        self._constrained_earlier: set[Slot] = set()
         #: From an average until the next step: each tensor with its trained value and its mean, by its ID.
         self._means: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
         #: The parameters that had other than their trained values during that average, and have not been restored.
@@ -45,7 +46,11 @@ class TrainedWeights:
 
     def find_constraints(self) -> None:
         """Record which parameters have changed since the latest step. Call this after the next has begun."""
-        self._constrained = set(self._strategy.changed_before_step())
+        changed = set(self._strategy.changed_before_step())
+        # A clamp need not change a value in every step. A change of all parameters may have been a single load.
+        if len(changed) < len(self._strategy.trained_values()):
+            self._constrained_earlier |= changed
+        self._constrained = changed | self._constrained_earlier
 
     def record_step(self) -> None:
         """Record the weights after an optimizer step."""

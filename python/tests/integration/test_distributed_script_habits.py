@@ -397,3 +397,30 @@ def end_unevenly_in_a_function_that_is_also_a_handler(settings):
 def test_unequal_steps_are_an_error_without_a_signal(tmp_path):
     settings = Settings("local:4", state_dir=tmp_path)
     assert launch(end_unevenly_in_a_function_that_is_also_a_handler, settings) == ["checked"] * 2
+
+
+def change_one_weight_in(changed_steps):
+    """Train for six steps, and wrap another model. Return the weights before and after that, and the warnings."""
+    model = DistributedDataParallel(mlp())
+    optimizer = sgd(model)
+    for step in range(6):
+        train(model, optimizer, [batch(step)])
+        if step in changed_steps:
+            model.module[0].weight.data[0] = 0
+    own = parameters(model)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        DistributedDataParallel(mlp())
+    return own, parameters(model), "".join(str(warning.message) for warning in caught)
+
+
+def test_a_constraint_that_skips_some_steps_is_averaged():
+    own, averaged, messages = zip(*launch(in_group, Settings("local:4"), change_one_weight_in, {0, 5}), strict=True)
+    assert_identical(averaged)
+    torch.testing.assert_close(averaged[0], [(first + second) / 2 for first, second in zip(*own, strict=True)])
+    assert messages == ("", "")
+
+
+def test_an_unaveraged_weight_is_reported_when_another_model_is_wrapped():
+    for _, _, message in launch(in_group, Settings("local:4"), change_one_weight_in, {5}):
+        assert "changed parameter 0.weight after the last optimizer step" in message
