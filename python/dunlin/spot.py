@@ -358,6 +358,7 @@ def train(
         leader = make_replica(
             loss_monitor=plan.loss_monitor,
             cache_monitor=plan.cache_monitor,
+            buffer_monitor=plan.buffer_monitor,
             report_local_state=plan.report_local_state,
             fingerprint=fingerprint,
             constants=constants,

@@ -26,6 +26,11 @@ class Buffer(NamedTuple):
     attribute: str
     is_persistent: bool
 
+    def current(self) -> Tensor | None:
+        """Returns what the module now holds in place of `tensor`."""
+        found: Tensor | None = getattr(self.module, self.attribute)
+        return found
+
 
 def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
     """Yields the buffers of a layer."""
@@ -46,6 +51,12 @@ def identical(first: Tensor, second: Tensor) -> bool:
     if all(size % 8 == 0 for each in (one, other) for size in (each.numel(), each.storage_offset())):
         one, other = one.view(torch.int64), other.view(torch.int64)
     return bool(one.equal(other))
+
+
+def is_overwritten(old: Tensor | None, new: Tensor | None) -> bool:
+    """Returns whether a buffer has other values of the same shape and type, unlike a table that has grown."""
+    is_comparable = old is not None and new is not None and (old.shape, old.dtype) == (new.shape, new.dtype)
+    return is_comparable and not identical(old, new)
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:
@@ -71,11 +82,15 @@ class Snapshot:
         #: The buffers that the last `rewind` has restored.
         self.restored: list[Buffer] = []
 
+    def overwritten(self) -> list[str]:
+        """Returns the buffers that have other values of the same shape."""
+        return [buffer.name for buffer, saved in self._saved if is_overwritten(saved, buffer.current())]
+
     def rewind(self) -> dict[str, Tensor]:
         """Restores the saved values, and returns the new values of the buffers that had changed."""
         changed, self._in_place, self.restored = {}, [], []
         for buffer, saved in self._saved:
-            current = getattr(buffer.module, buffer.attribute)
+            current = buffer.current()
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
                 continue  # this is a cache, and restoring only the buffer could contradict the module's attributes
             if not identical(current, saved):

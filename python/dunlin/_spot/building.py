@@ -46,7 +46,7 @@ def build_model(
         whole = make([objective], _last_output, objective=objective)
         layers, obstacle = split(whole, micro_batch) if may_split else (whole.layers, None)
         model = make(layers, _last_output, objective=objective)
-        model.split_obstacle = obstacle
+        model.split_obstacle, model.initial_slots = obstacle, whole.initial_slots
     with model.ties.restored():
         module = nn.ModuleList(model.layers) if model.objective is None else model.objective
         model.load_obstacle = find_shared_memory(module)

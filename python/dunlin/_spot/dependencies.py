@@ -15,6 +15,7 @@ from .buffers import Snapshot, identical
 from .caches import classify_repetition
 from .dataflow import observe_call
 from .interception import Interceptor
+from .lazy_tensors import find_batch_dependent
 from .model import Model
 from .nested import detached, map_tensors, tensors
 from .optimizers import changed_names
@@ -44,6 +45,8 @@ class Dependencies:
     alias: str | None = None
     #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
     counter: str | None = None
+    #: The name of a tensor that the first pass has computed from its samples, and that later passes use.
+    initialized: str | None = None
     #: The first layer that normalizes with the statistics of its batch. The index `len(model)` denotes the loss.
     batch_norm: int | None = None
     #: The caches that are recomputed in every pass.
@@ -61,6 +64,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         states = model.save_modules()
         second = _Tracker(model).run(samples)
         running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
+        used = {tensor for state in states for tensor in state.unchanged_tensors() if second.was_read(tensor)}
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer, dependencies.batch_norm = second.cross_layer, second.batch_norm
         dependencies.written = min(second.written, default=None)
@@ -94,6 +98,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
             ]:
                 dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
     model.running_attributes.update(running)  # only now, so that these passes are not counted
+    dependencies.initialized = find_batch_dependent(model, samples, lambda tensor: tensor in used)
     return dependencies
 
 

@@ -3,6 +3,7 @@
 Other workers and resumed runs lack that state, so the result would depend on the layout and on failures. A stage that
 has local state therefore runs micro-batches twice more: as it is, and with the values of a new process.
 The state may also be meant for later stages, so a few checks continue through those, with synthetic weights.
+Some checks are repeated in evaluation mode, because validation and the returned model would lack that state too.
 """
 
 import warnings
@@ -129,7 +130,11 @@ class LocalStateCheck:
                 return batch.outputs(model, layers, revert_at_stage_start if is_reverted else None)
 
         if self._has_effect(outputs):
-            self.finding = self._describe(changes, writes)
+            self.finding = self._describe(changes, writes, "later passes or layers")
+        elif self._micro_batches.bit_count() == 1:
+            with _evaluation_mode(model):
+                if self._has_effect(outputs):
+                    self.finding = self._describe(changes, writes, "the results in evaluation mode")
 
     def _may_have_rare_effect(self, states: list[ModuleState], batch: StageBatch) -> bool:
         changes, writes = self._local_state(states)
@@ -170,19 +175,32 @@ class LocalStateCheck:
             return all(exceeds_noise() for _ in range(_TRIALS))
         return False
 
-    def _describe(self, changes: list[Change], writes: list[Write]) -> str:
+    def _describe(self, changes: list[Change], writes: list[Write], affected: str) -> str:
         rare = [change.name for change in self._rare(changes)]
         external = [write.name for write in writes if write.name.rpartition(".")[0] not in rare]
         names = list(dict.fromkeys([*rare, *external, *(change.name for change in changes)]))
         return (
-            f"a forward pass has changed {_list(names)}, which affects later passes or layers, but passes are repeated "
-            "and spread over workers. Keep such state in a persistent buffer, or return it from the layer; if it "
+            f"a forward pass has changed {_list(names)}, which affects {affected}, but passes are repeated and "
+            "spread over workers. Keep such state in a persistent buffer, or return it from the layer; if it "
             "follows the size of the input, as the windows of Swin do, give all samples one size"
         )
 
 
 def _list(names: list[str]) -> str:
     return ", ".join(names[:_MAX_NAMES]) + ", ..." * (len(names) > _MAX_NAMES)
+
+
+@contextmanager
+def _evaluation_mode(model: Model) -> Iterator[None]:
+    """Clears only the flags, because an override of `train` may change the weights."""
+    training = [module for root in model.roots for module in root.modules() if module.training]
+    try:
+        for module in training:
+            module.training = False
+        yield
+    finally:
+        for module in training:
+            module.training = True
 
 
 @contextmanager

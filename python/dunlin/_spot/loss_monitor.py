@@ -9,7 +9,7 @@ last layer, from whose reports a new leader loads it.
 
 import json
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -44,6 +44,14 @@ class Trigger(NamedTuple):
     #: Whether the step was committed without the comparison, because the leader had no weights.
     is_postponed: bool = False
 
+    @staticmethod
+    def starting_with(first_lanes: Iterable[int], trait: str | None, step: int, samples: Sequence[Tensor]) -> "Trigger":
+        """Returns the trigger for a step whose micro-batches have these `samples`."""
+        lanes = list(dict.fromkeys([*first_lanes, *range(len(samples))]))
+        ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
+        sizes = [len(samples[lane]) for lane in lanes[:MAX_COMPARED_SAMPLES]]
+        return Trigger(trait, (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES], sizes)
+
 
 @dataclass
 class Coverage:
@@ -67,10 +75,7 @@ class Coverage:
         previous, self.latest_step = self.latest_step, step
         if not changed and (previous >= _latest_routine_step(step) or not is_custom(losses)):
             return None
-        lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
-        ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
-        sizes = [len(samples[lane]) for lane in lanes[:MAX_COMPARED_SAMPLES]]
-        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES], sizes)
+        return Trigger.starting_with(changed.values(), next(iter(changed), None), step, samples)
 
 
 @dataclass

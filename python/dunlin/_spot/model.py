@@ -131,6 +131,13 @@ class Model:
             state.module for state in self.save_modules() if state.has_tensors or state.module in self._unowned
         ]
         self.local_state = LocalState()
+        #: The keys of each module's attributes and buffers before any pass, each with whether its value was `None`.
+        self.initial_slots = [
+            (name, namespace, {key: value is None for key, value in namespace.items()})
+            for module, name in self._module_names.items()
+            if isinstance(module._buffers, dict)
+            for namespace in (vars(module), module._buffers)
+        ]
         self.zero_grad()
 
     def __len__(self) -> int:
@@ -186,6 +193,10 @@ class Model:
     def label(self, index: int) -> str:
         """Returns a layer's description for error messages. The index `len(self)` denotes the loss."""
         return f"layer {index}, {self.name(index)}," if index < len(self) else "the loss"
+
+    def buffer_name(self, index: int, name: str) -> str:
+        """Returns the qualified name of a layer's buffer."""
+        return f"layers[{index}].{name}" if self.objective is None else name.replace("/", ".").removeprefix("model.")
 
     def state_tensors(self) -> set[Tensor]:
         """Returns the parameters and the buffers of the layers, except for buffers that may be caches or settings."""

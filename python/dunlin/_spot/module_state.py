@@ -96,6 +96,11 @@ class ModuleState:
         """Returns the module, and the tensors that this class or `buffers.Snapshot` compares."""
         return [self.module, *self.module._buffers.values(), *(tensor for _, _, _, tensor, _, _ in self._tensors)]
 
+    def unchanged_tensors(self) -> list[Tensor]:
+        """Returns the attributes and buffers that are still the same tensors."""
+        kept = (old for _, live, saved in self._saved for key, old in saved.items() if live.get(key) is old)
+        return [value for value in kept if type(value) is Tensor]
+
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""
         for owner, live, saved in self._saved:

@@ -29,6 +29,7 @@ from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
+from .late_buffers import BufferKey, LateBufferMonitor
 from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
 from .migration import migrate_tied_parameters
@@ -41,7 +42,7 @@ from .placeholders import is_placeholder, placeholder
 from .repeated_pass import StageBatch
 from .split_backward import SplitBackward
 from .step_hooks import StepHooks, without_global_hooks
-from .step_loss import LaneResult, StepLoss
+from .step_loss import LaneResult, StepLoss, step_and_samples
 from .vector import Vector
 from .weight_files import WeightFiles
 
@@ -94,6 +95,7 @@ class Replica:
         exact: bool = True,
         loss_monitor: LossMonitor | None = None,
         cache_monitor: CacheMonitor | None = None,
+        buffer_monitor: LateBufferMonitor | None = None,
         local_state_check: LocalStateCheck | None = None,
         report_local_state: Callable[[str], None] | None = None,
         fingerprint: Fingerprint | None = None,
@@ -108,6 +110,7 @@ class Replica:
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss_monitor, self._cache_monitor = loss_monitor or LossMonitor(), cache_monitor
+        self._buffer_monitor = buffer_monitor
         self._local_state_check, self._report_local_state = local_state_check, report_local_state
         #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
         self._monitor_state = ""
@@ -140,7 +143,7 @@ class Replica:
         self._scale, self._step_loss = 1.0, 0.0
         self._changed_buffers: list[tuple[float, Buffers]] = []
         #: The layer and name of each buffer that has ever changed in a forward pass of this process.
-        self._active_buffers: set[tuple[int, str]] = set()
+        self.active_buffers: set[BufferKey] = set()
 
     decode_tensor = staticmethod(Vector.decode)
 
@@ -198,7 +201,7 @@ class Replica:
         result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
         snapshot.rewind()
         for index, changed in snapshot.changed_buffers.items():
-            self._active_buffers.update((index, name) for name in changed)
+            self.active_buffers.update((index, name) for name in changed)
         if share < 1 and (tables := snapshot.filled_tables()):
             warnings.warn(
                 f"buffer {tables[0].attribute} of {type(tables[0].module).__name__} is restored after each "
@@ -286,6 +289,9 @@ class Replica:
             lanes.setdefault(lane, (share, {}))[1].update(changed)
             if loss is not None:
                 losses.append(loss)
+        if self._buffer_monitor is not None and losses:
+            changed_buffers = [changed for _, changed in lanes.values()]
+            self._buffer_monitor.review(changed_buffers, *step_and_samples(losses))
         outcome = self.loss.review(losses)
         if isinstance(outcome, dict):
             return pack(outcome)
@@ -326,7 +332,7 @@ class Replica:
         """Returns what a leader without a copy of the model needs to know about a range of layers."""
         current = [
             (index, name, self._model.layers[index].get_buffer(name).detach())
-            for index, name in sorted(self._active_buffers)
+            for index, name in sorted(self.active_buffers)
             if first <= index < last
         ]
         rates = {index: self._learning_rates(index, step) for index in range(first, last)}

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from .argument_changes import ArgumentSnapshot, apply_changes
-from .buffers import buffers_of
+from .buffers import Buffer, buffers_of, is_overwritten
 from .caches import is_table
 from .codec import construct, describe
 from .dataflow import version_of
@@ -47,6 +47,8 @@ class Program:
     device: torch.device
     #: The objects that outlive a pass, by `id`.
     long_lived: dict[int, object]
+    #: The persistent buffers outside the units.
+    free_buffers: list[Buffer]
 
 
 @dataclass
@@ -172,7 +174,7 @@ class Segment(nn.Module):
             program.seed(f"{seed} {position}")
             return output
 
-        versions = self._buffer_versions()
+        versions, free_buffers = self._buffer_versions(), [buffer.current() for buffer in program.free_buffers]
         program.seed(f"{seed} 0")
         foreign = [parameters.get(attribute) for parameters, attribute in self._foreign]
         with (
@@ -187,16 +189,21 @@ class Segment(nn.Module):
                 if position < replayed:  # the previous segment has run this code without an error
                     raise _control_flow_error(f"needed a side effect of an earlier block ({error!r})") from error
                 raise
-        if versions != self._buffer_versions():
-            raise _control_flow_error("modified a buffer outside its blocks")
+        modified = [name for name, version in self._buffer_versions().items() if version != versions[name]]
+        for buffer, old in zip(program.free_buffers, free_buffers, strict=True):
+            if buffer.current() is not old and is_overwritten(old, buffer.current()):
+                modified.append(buffer.name)
+        if modified:
+            name = modified[0].replace("/", ".").removeprefix("model.")
+            raise _control_flow_error(f"modified a buffer outside its blocks ({name})")
         if position < replayed or (part.last is not None and not activations):
             raise _control_flow_error("skipped a block")
         return (batch, "\n".join([seed, *calls]), activations.pop()) if activations else loss
 
-    def _buffer_versions(self) -> list[int]:
+    def _buffer_versions(self) -> dict[str, int]:
         """Returns the versions of the buffers outside the units, except for those that may be caches."""
         named, temporary = self.named_buffers(recurse=False), self._non_persistent_buffers_set
-        return [buffer._version for name, buffer in named if not (name in temporary and is_table(buffer))]
+        return {name: buffer._version for name, buffer in named if not (name in temporary and is_table(buffer))}
 
     def _unavailable_error(self, source: Tensor | None) -> RuntimeError:
         names = [name for name, parameter in self._program.objective.named_parameters() if parameter is source]

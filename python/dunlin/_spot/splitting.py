@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from .autograd_graph import discarding_activations
-from .buffers import Snapshot
+from .buffers import Snapshot, buffers_of
 from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow
@@ -86,12 +86,15 @@ def _kind(value: Any) -> Hashable:
 class _Splitter:
     def __init__(self, whole: Model, units: dict[nn.Module, bool], batch: Any) -> None:
         self._whole, objective = whole, whole.layers[0]
+        initial = Snapshot(objective, mutable=())
         whole.run_layer(0, (batch,))  # fill the caches, which would look like tensors that bypass the blocks
+        # A second pass over the same batch may change nothing, as with a running maximum.
+        changed_at_first = initial.overwritten()
         self._state: dict[str, Tensor] = dict([*objective.named_parameters(), *objective.named_buffers()])
         snapshot = Snapshot(objective)
         self._flow = flow = Dataflow(objective, units, map_tensors(torch.clone, batch))
         held = {buffer for unit in units for buffer in unit.buffers()}
-        for name in snapshot.rewind():
+        for name in dict.fromkeys([*snapshot.rewind(), *changed_at_first]):
             buffer, reason = self._state[name], f"its buffer {name.removeprefix('model.')} changes"
             if buffer not in held:
                 raise ValueError(f"{reason} outside the blocks")
@@ -101,7 +104,8 @@ class _Splitter:
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         found = ExternalState(whole.code_roots()).objects
         long_lived = {key: value for key, (_, value) in found.items() if not isinstance(value, Tensor)}
-        self._program = Program(objective, names, blocks, whole.seed_generators, whole.device, long_lived)
+        free = [buffer for buffer in buffers_of(objective) if buffer.is_persistent and buffer.tensor not in held]
+        self._program = Program(objective, names, blocks, whole.seed_generators, whole.device, long_lived, free)
         #: For each block, the blocks of its list.
         self._siblings: dict[nn.Module, set[nn.Module]] = {}
         for module in objective.modules():

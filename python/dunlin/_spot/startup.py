@@ -13,6 +13,7 @@ from torch import nn
 
 from .caches import CacheMonitor
 from .dependencies import find_dependencies
+from .late_buffers import BufferKey, LateBufferMonitor
 from .loss_monitor import LossMonitor, Trigger, warn_not_compared
 from .loss_policy import Gather, LossPolicy
 from .model import Model
@@ -36,6 +37,7 @@ class Plan(NamedTuple):
     stages: int | None
     loss_monitor: LossMonitor
     cache_monitor: CacheMonitor
+    buffer_monitor: LateBufferMonitor
     #: Raises or warns if a worker has found that its local state affects training.
     report_local_state: Callable[[str], None]
 
@@ -91,6 +93,12 @@ def prepare(
             "If it affects the result, training differs from plain PyTorch; store it in a buffer",
             stacklevel=3,
         )
+    if dependencies.initialized:
+        warnings.warn(
+            f"{dependencies.initialized} is initialized from the first batch, but that is a micro-batch of the startup "
+            "checks, so training differs from plain PyTorch; call the model on a batch of your choice before train()",
+            stacklevel=3,
+        )
     # Even a constraint such as renormalizing can round differently when a pass applies it again.
     is_repeatable = not (dependencies.mutation or model.has_running_parameters)
     profiles, width = profile(model, micro_batch, exact and is_repeatable, is_distributed)
@@ -122,6 +130,15 @@ def prepare(
 
     compare = compare_again if lanes > 1 and not findings.differences else None
     monitor = LossMonitor(findings.policy, findings.coverage, compare, exact=exact, has_copy=has_copy)
+
+    def compare_buffers(trigger: Trigger) -> set[BufferKey]:
+        if not has_copy:
+            return set()
+        found = verify_micro_batches(model, micro_batch, lanes, exact, activation_mib, trigger, monitor.policy)
+        for difference in found.differences:
+            _report(f"{trigger.trait} first changes in step {trigger.origin[0] + 1}, and {difference}", strict)
+        return set() if found.skip_reasons else found.changed_buffers
+
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model, dependencies.batch_norm, findings.policy)) is not None:
@@ -132,10 +149,10 @@ def prepare(
         )
     with without_global_hooks():
         update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
-    caches = CacheMonitor(dependencies.recomputed_caches)
+    caches, late_buffers = CacheMonitor(dependencies.recomputed_caches), LateBufferMonitor(model, compare_buffers)
     # One process keeps its local state, as plain PyTorch does, so its result may be the intended one.
     report_local_state = partial(_report, strict=strict) if is_distributed else partial(warnings.warn, stacklevel=1)
-    return Plan(profiles, update_ms, width, stages, monitor, caches, report_local_state)
+    return Plan(profiles, update_ms, width, stages, monitor, caches, late_buffers, report_local_state)
 
 
 def _check_running_parameters(model: Model, micro_batch: int, lanes: int, strict: bool) -> None:

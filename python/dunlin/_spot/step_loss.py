@@ -124,7 +124,7 @@ class StepLoss:
             for info, value, tolerance, loss, arguments in encoded
         ]
         losses = self.lane_losses = [report.loss for report in reports if report.loss is not None]
-        step, samples, gather = reports[0].info[0], [report.info[2] for report in reports], self._monitor.policy.gather
+        (step, samples), gather = step_and_samples(encoded), self._monitor.policy.gather
         is_checked = gather is Gather.IF_NEEDED and all(report.arguments is not None for report in reports)
         if gather is not Gather.ALWAYS and not is_checked:
             self._monitor.observe(step, losses, samples)
@@ -205,6 +205,12 @@ class StepLoss:
 
     def _to_device(self, value: Any) -> Any:
         return map_tensors(lambda tensor: tensor.to(self._model.device), value)
+
+
+def step_and_samples(encoded: list[list[Any]]) -> tuple[int, list[Tensor]]:
+    """Returns the step of some reports, and the samples of each micro-batch."""
+    infos: list[LaneInfo] = [info for info, *_ in encoded]
+    return infos[0][0], [samples for _, _, samples, _ in infos]
 
 
 def can_check(model: Model) -> bool:

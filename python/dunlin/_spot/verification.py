@@ -31,6 +31,7 @@ from . import fused_adam
 from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
 from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
+from .late_buffers import BufferKey
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
@@ -69,6 +70,7 @@ _UPDATE_SCALES = (1.0, 1e3, 1e-3, 1.0)
 #: How long gradients keep their sign in the comparisons for a statistic that takes effect slowly, such as the step size
 #: estimate of Prodigy. Short ones come first, because such an estimate can grow exponentially.
 _FLIP_INTERVALS = (8, 24, 64)
+_BACKWARD_BUFFERS = ". Only the forward pass may change buffers; for a gradient hook that does, use dunlin.join"
 _POSITIONAL_DIFFERENCE = (
     "the optimizer has lists in its parameter groups, and works differently when it is created per layer and without "
     "frozen parameters; it must treat each parameter independently of the others, or use dunlin.join"
@@ -85,6 +87,8 @@ class Findings:
     skip_reasons: list[str] = field(default_factory=list)
     policy: LossPolicy = field(default_factory=LossPolicy)
     coverage: Coverage = field(default_factory=Coverage)
+    #: The buffers that the compared micro-batches have changed.
+    changed_buffers: set[BufferKey] = field(default_factory=set)
     #: For each policy, the largest relative error of a custom loss that was tolerated because of low precision.
     tolerated_errors: dict[LossPolicy, float] = field(default_factory=dict)
     #: The number of elements in the largest intermediate tensor of the compared batch.
@@ -117,6 +121,8 @@ class _Step:
     output_bytes: int = 0
     #: The terms of each micro-batch's loss, in a pipeline step.
     lanes: list[LaneLoss] = field(default_factory=list)
+    #: The buffers that its micro-batches have changed.
+    changed_buffers: set[BufferKey] = field(default_factory=set)
 
 
 def _gradients(model: Model) -> list[list[Tensor | None]]:
@@ -149,10 +155,9 @@ def verify(
         findings.differences += _compare_container(model, container, single_batch_size)
         reference = _Reference(model, single_batch_size, is_split=False)
         if mismatch := reference.compare([single_batch_size], findings):
-            findings.differences.append(
-                f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
-                + (", or pass split=False" if model.objective is not None and len(model) > 1 else "")
-            )
+            advice = "check for modules or parameters that layers share, or a loss that reads tied weights"
+            advice += ", or pass split=False" * (model.objective is not None and len(model) > 1)
+            findings.differences.append(f"{mismatch}; {advice}" + _BACKWARD_BUFFERS * mismatch.startswith("buffer"))
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
     if findings.skip_reasons and not model.optimizer_entries:  # the optimizer may have taken no step
@@ -295,6 +300,7 @@ class _Reference:
         with self.mode():
             step = _pipeline_step(self._model, sizes, policy)
             findings.coverage.record(step.lanes)
+            findings.changed_buffers |= step.changed_buffers
             self.has_custom_loss |= is_custom(step.lanes)
             if mismatch := self.difference(step):
                 return mismatch
@@ -514,7 +520,8 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
                 total.add(other)
             others[-1].overwrite(total)
         replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
-        return _Step(loss * outcome, _gradients(model), _buffers(model), lanes=replica.loss.lane_losses)
+        lanes, changed = replica.loss.lane_losses, replica.active_buffers
+        return _Step(loss * outcome, _gradients(model), _buffers(model), lanes=lanes, changed_buffers=changed)
 
 
 def _mismatch(
@@ -536,7 +543,7 @@ def _mismatch(
     for index, buffers in enumerate(expected.buffers):
         for name, value in buffers.items():
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
-                return f"buffer {name} of {model.label(index)} gets a different value"
+                return f"buffer {model.buffer_name(index, name)} gets a different value"
     # The values within a mean may cancel too, but they are unknown.
     scale = max(_loss_scale(expected, actual), 1 if is_low_precision else 0)
     loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * scale)

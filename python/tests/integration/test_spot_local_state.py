@@ -48,6 +48,27 @@ def test_it_is_an_error_with_workers(strict, status):
     assert "differ from plain PyTorch: a forward pass has changed layers[1].scale" in result.stderr
 
 
+class RunningMean(nn.Module):
+    """A layer that keeps a mean in a plain attribute. Only an evaluation that `is_centered` reads it."""
+
+    def __init__(self, is_centered):
+        super().__init__()
+        self.mean, self.is_centered = torch.zeros(8), is_centered
+
+    def forward(self, x):
+        """Updates or subtracts the mean."""
+        if self.training:
+            self.mean = self.mean.lerp(x.detach().mean(0), 0.1)
+        return x - self.mean if self.is_centered and not self.training else x
+
+
+def test_a_statistic_is_reported_only_if_it_affects_evaluation():
+    with pytest.warns(UserWarning, match=r"layers\[1\]\.mean, which affects the results in evaluation mode"):
+        classifier(RunningMean(is_centered=True)).train()
+    (task := classifier(RunningMean(is_centered=False))).train()
+    assert all(module.training for module in task.model.modules())
+
+
 class Shrinking(nn.Module):
     """A layer whose window is at most as long as its shortest input so far."""
 
