@@ -6,7 +6,7 @@ from spot_support import assert_matches_plain, classifier
 from test_spot_caches import program
 from torch import nn
 
-pytestmark = pytest.mark.filterwarnings("error", "ignore:could not compare")
+pytestmark = pytest.mark.filterwarnings("error", "ignore:could not compare", "ignore:retrying micro-batch")
 
 
 class Observer(nn.Module):

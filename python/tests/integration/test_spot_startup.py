@@ -133,7 +133,7 @@ REJECTED = {
     "use Parameter.register_hook": clamped_in_backward,
     "torch.complex64 parameter weight": lambda: classifier(nn.Linear(8, 8, dtype=torch.complex64)),
     "layer 1, FakeQuantize": lambda: classifier(FakeQuantize()),
-    "buffer running_mean": lambda: classifier(*[nn.BatchNorm1d(8)] * 2),
+    "running_mean gets a different value": lambda: classifier(*[nn.BatchNorm1d(8)] * 2),
     "optimizer created for layer 0": whole_model_optimizer,
     "the optimizer updates layer 0": lambda: classifier(optimizer=clipping_optimizer),
     "state that its state_dict omits": lambda: classifier(optimizer=PrivateMomentum),
