@@ -57,6 +57,17 @@ fn a_suspended_rank_does_not_keep_a_finished_run_alive() {
 }
 
 #[test]
+fn a_replacement_that_is_still_connecting_is_stopped_after_the_run() {
+    let connect = r#"trap 'touch stopped; exit 1' TERM; echo '{"is_connecting": true}' > $DUNLIN_REPORT_FILE
+        for _ in $(seq 200); do sleep 0.1; done"#;
+    let script = format!("{}; test $RANK = 0 || {{ {connect}; }}", evicted_once("$RANK = 1"));
+    let dir = TestDir::new();
+    let arguments = ["run", "-n", "2", "--min-workers", "1", "--replace", "--", "sh", "-c", &script];
+    dir.start_with_env(&arguments, &[(TIMEOUTS_VARIABLE, "child_exit_grace=1")]).wait().assert_exit(0);
+    assert!(dir.path("stopped").exists());
+}
+
+#[test]
 fn children_save_when_the_terminal_closes() {
     let dir = TestDir::new();
     let script = "trap 'touch saved; exit 3' TERM; echo ready >&2; while true; do sleep 0.05; done";

@@ -270,7 +270,9 @@ impl LocalLauncher {
                     ));
                     ranks.kill_at(rank, now);
                 }
-                let is_too_late = late_ranks.contains(&rank) && now.since(finished_at) > REPLACEMENT_GRACE;
+                // A replacement that has joined in time may still be running the end of its script.
+                let grace = || if reports.read(rank).is_connecting { exit_grace } else { REPLACEMENT_GRACE };
+                let is_too_late = late_ranks.contains(&rank) && now.since(finished_at) > grace();
                 if is_too_late && leader.rank() != Some(rank) {
                     ranks.stop(rank, now + exit_grace);
                 }
