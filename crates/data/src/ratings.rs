@@ -29,7 +29,7 @@ use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
-use super::spellings::find_equivalent;
+use super::spellings::{find_equivalent, is_in_scientific_notation};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
@@ -522,13 +522,6 @@ fn id_warnings(role: &str, ids: &[String], rounded_id: Option<&String>) -> Vec<S
         ));
     }
     warnings
-}
-
-/// Returns whether `id` looks like `4.61169E+18`, as spreadsheets and pandas write a long integer after rounding it.
-fn is_in_scientific_notation(id: &str) -> bool {
-    matches!(id.strip_prefix('-').unwrap_or(id).as_bytes(), [_, b'.' | b',', ..])
-        && id.contains(['e', 'E'])
-        && id.replace(',', ".").parse::<f64>().is_ok()
 }
 
 /// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.

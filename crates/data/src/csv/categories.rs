@@ -127,6 +127,14 @@ impl Encoder {
         self.hashing.as_ref().map_or(&[], |hashing| &hashing.samples)
     }
 
+    /// Returns the distinct values with their columns, or a sample of them if they are hashed.
+    pub(super) fn values(&self) -> impl Iterator<Item = (usize, &str)> {
+        let samples = self.samples().iter().enumerate();
+        let sampled =
+            samples.flat_map(|(column, sample)| sample.iter().map(move |(_, value)| (column, value)));
+        self.dictionary.entries().iter().chain(sampled)
+    }
+
     /// Implements [`Encoder::encode`] for a `value` that is not in the dictionary and belongs in `slot`.
     fn insert(&mut self, slot: VacantSlot, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
         let Some(text) = text_unless_missing(value, self.legacy_rules) else { return Ok(None) };

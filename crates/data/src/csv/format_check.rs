@@ -297,6 +297,17 @@ mod tests {
     }
 
     #[test]
+    fn rounded_ids_are_reported_with_and_without_hashing() {
+        let unhashed = crate::ReadOptions { categorical: vec!["c".into()], ..Default::default() };
+        for options in [options(), unhashed] {
+            let warnings =
+                |other| read(Reader::new(&options), ["4611686018427387905", other]).notes.warnings();
+            assert!(matches!(&warnings("4.61169E+18")[..], [text] if text.contains("may have been rounded")));
+            assert_eq!(warnings("1.5e-05"), [""; 0]);
+        }
+    }
+
+    #[test]
     fn merged_training_values_are_reported() {
         let options = options();
         let warnings = |values: [&str; 2]| read(Reader::new(&options), values).notes.warnings();

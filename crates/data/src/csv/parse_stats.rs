@@ -29,7 +29,7 @@ pub(super) struct ParseStats {
     pub(super) unusable_values: BTreeMap<usize, SkippedValues>,
     /// Text that counts as missing in a categorical column or a data frame, by column position.
     pub(super) missing_markers: BTreeMap<usize, SkippedValues>,
-    /// The first category of each column that is a float too large to be exact, by column position.
+    /// A category that may be a rounded integer, by the index of its categorical column.
     pub(super) rounded_categories: BTreeMap<usize, String>,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.
@@ -109,11 +109,11 @@ impl ParseStats {
         for (position, values) in &self.missing_markers {
             warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
         }
-        for (position, value) in &self.rounded_categories {
+        for (index, value) in &self.rounded_categories {
             warnings.push(format!(
                 "column {:?}: categories such as {value} are floating-point numbers that may have been rounded, which \
                  merges or splits them; save them as integers or text",
-                column(position)
+                plan.names.categories.get(*index).map_or("", |category| &category.column)
             ));
         }
         if self.repeated_headers > 0 {

@@ -14,6 +14,7 @@ use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_unt
 use crate::precision::PrecisionCheck;
 use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
+use crate::spellings::is_in_scientific_notation;
 use crate::{Missing, UNKNOWN};
 use dunlin_text::{Decimals, is_missing};
 use std::ops::Range;
@@ -407,6 +408,10 @@ impl<'a> RowParser<'a> {
         self.stats.rows = self.rows.len() as u64;
         self.stats.labels = self.labels.list;
         self.stats.footnotes = self.footnotes.map_or(0, |(_, count)| count);
+        for (column, value) in self.categories.values().filter(|(_, value)| is_in_scientific_notation(value))
+        {
+            self.stats.rounded_categories.entry(column).or_insert_with(|| value.into());
+        }
         ParsedSplit {
             rows: self.rows,
             categories: self.categories,

@@ -220,7 +220,7 @@ impl<'a> BatchParser<'a> {
                     Cell::Null => {}
                     cell => unknown.push((row, slot, cell)),
                 });
-                columns.push((category, positions[index], column, ids, cache));
+                columns.push((category, column, ids, cache));
             }
         }
         let order = order_by_row(unknown.iter().map(|(row, ..)| *row), batch.rows);
@@ -230,13 +230,13 @@ impl<'a> BatchParser<'a> {
             {
                 dictionary.prefetch_absent(columns[*slot].0, text.as_bytes());
             }
-            let (category, position, column, ids, cache) = &mut columns[*slot];
+            let (category, column, ids, cache) = &mut columns[*slot];
             // An earlier row of this batch may have had the same value.
             ids[*row] = cache.get(column, *row);
             if ids[*row] == UNKNOWN {
                 let text = cell.key(buffer, parser.reader.legacy_rules);
                 if cell.may_be_rounded_integer() {
-                    parser.stats.rounded_categories.entry(*position).or_insert_with(|| text.into());
+                    parser.stats.rounded_categories.entry(*category).or_insert_with(|| text.into());
                 }
                 let id = parser.categories.encode(*category, text.as_bytes());
                 ids[*row] = id.map_err(|message| RowError { row: *row, message })?.unwrap_or(UNKNOWN);
