@@ -193,6 +193,7 @@ def train(
     from ._spot.constants import Constants, generator_state
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest, scan
+    from ._spot.evaluation_caches import EvaluationCaches
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
@@ -353,7 +354,8 @@ def train(
         )
         validate.check()
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
-        after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
+        caches = EvaluationCaches(model, micro_batch)
+        after_step = AfterStep(callbacks, validate, caches, guard.for_callbacks, hooks.stop_early)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks, bool(callbacks))
         leader = make_replica(
             loss_monitor=plan.loss_monitor,

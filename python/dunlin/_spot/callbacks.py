@@ -1,13 +1,14 @@
 """Runs validation and the user's callbacks on the leader after each step."""
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from .._callbacks import EarlyStopping
 
 if TYPE_CHECKING:
+    from .evaluation_caches import EvaluationCaches
     from .validation import Validation
 
 
@@ -52,6 +53,7 @@ class AfterStep:
 
     callbacks: list[Callback]
     validate: "Validation"
+    caches: "EvaluationCaches"
     #: Returns the context in which the callbacks can use the model, given the step and whether it has its weights.
     model_context: Callable[[int, bool], AbstractContextManager[object]]
     #: Ends the run, given the reason.
@@ -63,12 +65,17 @@ class AfterStep:
         return self.validate.interval or (_ONLY_LAST_STEP if self.callbacks else None)
 
     def __call__(self, step: int, loss: float, has_weights: bool = True) -> None:
-        progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
-        if self.callbacks:
-            with self.model_context(step, has_weights):
-                for index, callback in enumerate(self.callbacks):
-                    if _is_true(callback(progress)):
-                        self.stop(f"callbacks[{index}] returned True after step {step}")
+        may_evaluate = has_weights and (self.callbacks or self.validate.is_due(step))
+        with self.caches.cleared() if may_evaluate else nullcontext():
+            progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
+            if self.callbacks:
+                self._run_callbacks(progress)
+
+    def _run_callbacks(self, progress: Progress) -> None:
+        with self.model_context(progress.step, progress.has_weights):
+            for index, callback in enumerate(self.callbacks):
+                if _is_true(callback(progress)):
+                    self.stop(f"callbacks[{index}] returned True after step {progress.step}")
 
 
 def _is_true(result: object) -> bool:

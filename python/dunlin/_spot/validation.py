@@ -83,9 +83,13 @@ class Validation:
         """The number of steps between validations, if there is a dataset."""
         return None if self._model.dataset is None else self._every or self._hooks.steps_per_epoch
 
+    def is_due(self, step: int) -> bool:
+        """Returns whether the loss is computed after a step."""
+        return self.interval is not None and (step % self.interval == 0 or step == self._hooks.total_steps)
+
     def __call__(self, step: int, has_weights: bool) -> float | None:
         """Returns the loss after a step, if it is due."""
-        if self.interval is None or (step % self.interval and step != self._hooks.total_steps):
+        if not self.is_due(step):
             return None
         if not has_weights:
             warnings.warn(f"skipped the validation after step {step}, because its checkpoint failed", stacklevel=1)
