@@ -64,7 +64,8 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         states = model.save_modules()
         second = _Tracker(model).run(samples)
         running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
-        used = {tensor for state in states for tensor in state.unchanged_tensors() if second.was_read(tensor)}
+        retained = (entry for state in states for entry in state.retained_tensors())
+        used = {(id(namespace), key) for namespace, key, tensor in retained if second.was_read(tensor)}
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer, dependencies.batch_norm = second.cross_layer, second.batch_norm
         dependencies.written = min(second.written, default=None)
@@ -98,7 +99,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
             ]:
                 dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
     model.running_attributes.update(running)  # only now, so that these passes are not counted
-    dependencies.initialized = find_batch_dependent(model, samples, lambda tensor: tensor in used)
+    dependencies.initialized = find_batch_dependent(model, samples, lambda namespace, key: (id(namespace), key) in used)
     return dependencies
 
 

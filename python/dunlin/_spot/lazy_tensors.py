@@ -7,11 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from .._references import MISSING
 from .model import Model
 from .module_state import is_small_constant
+from .nested import copied
 from .repeated_pass import StageBatch, relative_difference, tolerance
 from .watchers import assign_item
 
@@ -20,31 +19,41 @@ class _Slot(NamedTuple):
     name: str
     namespace: dict[str, Any]
     key: str
-    #: `None`, or `MISSING` if the module had no such attribute.
+    #: The value before a pass. At first it is `None`, or `MISSING` if the module had no such attribute.
     initial: Any
 
 
-def find_batch_dependent(model: Model, samples: int, is_used: Callable[[Tensor], bool]) -> str | None:
-    """Returns the name of a tensor that a later pass has used, if other samples would initialize it differently."""
+def find_batch_dependent(model: Model, samples: int, is_used: Callable[[dict[str, Any], str], bool]) -> str | None:
+    """Returns the name of a new tensor that a later pass has used, if its value depends on the startup checks.
+
+    That is the case if other samples would initialize it differently, or if it is a buffer that every pass updates.
+    """
     slots = [
         _Slot(f"{name}.{key}", namespace, key, None if key in was_none else MISSING)
         for name, namespace, was_none in model.initial_slots
         for key, value in namespace.items()
-        if was_none.get(key, True) and is_small_constant(value) and is_used(value)
+        if was_none.get(key, True) and is_small_constant(value) and is_used(namespace, key)
     ]
     if not slots:
         return None
+    state = model.state_tensors()
+    buffers = {slot.name for slot in slots if slot.namespace[slot.key] in state}
     with suppress(Exception):  # the module may have recorded elsewhere that it is initialized
         first, last = (_initialize(model, slots, start, samples) for start in (0, len(model.dataset) - samples))
-        for slot, one, other in zip(slots, first, last, strict=True):
-            are_set = is_small_constant(one) and is_small_constant(other)
-            if are_set and relative_difference([one], [other]) > tolerance(model, [one]):
+        filled = [slot._replace(initial=copied(value)) for slot, value in zip(slots, first, strict=True)]
+        for slot, one, other, repeated in zip(slots, first, last, _initialize(model, filled, 0, samples), strict=True):
+            if _differ(model, one, other) or (slot.name in buffers and _differ(model, one, repeated)):
                 return slot.name
     return None
 
 
+def _differ(model: Model, one: Any, other: Any) -> bool:
+    are_set = is_small_constant(one) and is_small_constant(other)
+    return are_set and relative_difference([one], [other]) > tolerance(model, [one])
+
+
 def _initialize(model: Model, slots: list[_Slot], start: int, samples: int) -> list[Any]:
-    """Returns the values that a first pass on some consecutive samples gives to the `slots`."""
+    """Returns the values that a pass on some consecutive samples gives to the `slots`."""
     current = [slot.namespace[slot.key] for slot in slots]
     with model.dry_run(restores_all=True):
         try:

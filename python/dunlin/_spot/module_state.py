@@ -96,10 +96,14 @@ class ModuleState:
         """Returns the module, and the tensors that this class or `buffers.Snapshot` compares."""
         return [self.module, *self.module._buffers.values(), *(tensor for _, _, _, tensor, _, _ in self._tensors)]
 
-    def unchanged_tensors(self) -> list[Tensor]:
-        """Returns the attributes and buffers that are still the same tensors."""
-        kept = (old for _, live, saved in self._saved for key, old in saved.items() if live.get(key) is old)
-        return [value for value in kept if type(value) is Tensor]
+    def retained_tensors(self) -> list[tuple[dict[Any, Any], Any, Tensor]]:
+        """Returns the saved tensors that are training state or were not replaced, each with its namespace and key."""
+        return [
+            (live, key, old)
+            for _, live, saved in self._saved
+            for key, old in saved.items()
+            if type(old) is Tensor and (live.get(key) is old or self._is_state(live, key))
+        ]
 
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""

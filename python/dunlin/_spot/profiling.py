@@ -110,7 +110,7 @@ def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[Layer
             raise ValueError(
                 f"{model.label(index)} gives different results for the same input and seed"
                 f"{' (or the loss does)' if index + 1 == len(model) else ''}, so a repeated step would differ; "
-                "make it deterministic, or pass exact=False"
+                "make it deterministic, keep any tensor that it updates in a persistent buffer, or pass exact=False"
             )
         value = outputs[-1]
         if index + 1 < len(model):

@@ -92,8 +92,10 @@ class _Splitter:
         changed_at_first = initial.overwritten()
         self._state: dict[str, Tensor] = dict([*objective.named_parameters(), *objective.named_buffers()])
         snapshot = Snapshot(objective)
-        self._flow = flow = Dataflow(objective, units, map_tensors(torch.clone, batch))
+        # These refer to the tensors in `_state`, which the next pass may replace.
         held = {buffer for unit in units for buffer in unit.buffers()}
+        free = [buffer for buffer in buffers_of(objective) if buffer.is_persistent and buffer.tensor not in held]
+        self._flow = flow = Dataflow(objective, units, map_tensors(torch.clone, batch))
         for name in dict.fromkeys([*snapshot.rewind(), *changed_at_first]):
             buffer, reason = self._state[name], f"its buffer {name.removeprefix('model.')} changes"
             if buffer not in held:
@@ -104,7 +106,6 @@ class _Splitter:
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         found = ExternalState(whole.code_roots()).objects
         long_lived = {key: value for key, (_, value) in found.items() if not isinstance(value, Tensor)}
-        free = [buffer for buffer in buffers_of(objective) if buffer.is_persistent and buffer.tensor not in held]
         self._program = Program(objective, names, blocks, whole.seed_generators, whole.device, long_lived, free)
         #: For each block, the blocks of its list.
         self._siblings: dict[nn.Module, set[nn.Module]] = {}

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from spot_support import assert_matches_plain, classifier
-from test_spot_caches import program
+from test_spot_caches import build, program
 from torch import nn
 
 pytestmark = pytest.mark.filterwarnings("error", "ignore:could not compare", "ignore:retrying micro-batch")
@@ -26,6 +26,21 @@ class Observer(nn.Module):
         return x
 
 
+class Stack(nn.Module):
+    """Two blocks, of which the second contains `inner`."""
+
+    def __init__(self, inner):
+        super().__init__()
+        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(4, 4), each) for each in (nn.Identity(), inner))
+        self.head = nn.Linear(4, 4)
+
+    def forward(self, x):
+        """Classifies a sequence."""
+        for block in self.blocks:
+            x = block(x)
+        return self.head(x.mean(1))
+
+
 def maximum(old, rows):
     return old.maximum(rows.amax(0))
 
@@ -45,6 +60,17 @@ def moving_average(old, rows):
 @pytest.mark.parametrize("update", [maximum, first_maximum])
 def test_a_buffer_outside_the_blocks_is_trained_although_a_second_pass_leaves_it_alone(update):
     assert_matches_plain(lambda: program(Observer(update, width=4), [3, 3, 3]), micro_batches=1)
+
+
+@pytest.mark.parametrize("update", [maximum, moving_average])
+def test_a_block_that_replaces_its_buffer_does_not_prevent_a_split(update):
+    def make():
+        task = program(nn.Identity(), [3, 3, 3])
+        task.model = Stack(Observer(update, width=4))
+        return task
+
+    assert len(build(make())) == 3
+    assert_matches_plain(make, micro_batches=1)
 
 
 def test_a_later_change_of_a_buffer_outside_the_blocks_is_an_error():
@@ -95,3 +121,37 @@ def test_a_tensor_that_is_computed_from_the_first_batch_is_reported(is_buffer):
         make().train()
     assert_matches_plain(make_initialized)
     assert_matches_plain(lambda: classifier(LazyScale(lambda x: torch.arange(x.shape[1]) + 1.0, is_buffer)))
+
+
+class LazyObserver(nn.Module):
+    """A layer whose buffer is `None` at first, and then follows `update(old, inputs)`."""
+
+    def __init__(self, create, update):
+        super().__init__()
+        self.create, self.update = create, update
+        self.register_buffer("statistic", None)
+
+    def forward(self, x):
+        """Returns the inputs."""
+        rows = x.detach()
+        self.statistic = self.update(self.create(rows) if self.statistic is None else self.statistic, rows)
+        return x
+
+
+@pytest.mark.parametrize(
+    ("create", "update"),
+    [
+        (lambda rows: rows.mean(0), moving_average),
+        (lambda rows: rows[0], maximum),
+        (lambda _: torch.zeros(1), lambda old, _: old + 1),
+        (lambda _: torch.zeros(1), lambda old, _: old.add_(1)),
+    ],
+)
+def test_a_buffer_that_the_checks_create_and_update_is_reported(create, update):
+    def make_initialized():
+        (task := classifier(LazyObserver(create, update))).model(task.data[:12][0])
+        return task
+
+    with pytest.warns(UserWarning, match=r"layers\[1\]\.statistic is initialized from the first batch"):
+        classifier(LazyObserver(create, update)).train(micro_batches=1)
+    assert_matches_plain(make_initialized, micro_batches=1)
