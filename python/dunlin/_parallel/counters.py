@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Iterator
+from itertools import islice
+
+import torch
+from torch import Tensor
+from torch.optim import lr_scheduler
 
 from .._references import NAMESPACES, Named, is_library, package_of
 from .replica import Replica
 
-#: The search follows this many attributes or keys, as in ``self.state.step``, and skips larger objects.
-_MAX_DEPTH, _MAX_ITEMS = 2, 256
+#: The search follows this many attributes or keys, as in ``self.callbacks[0].step``, and skips larger objects.
+_MAX_DEPTH, _MAX_ITEMS = 3, 256
+#: A longer list is taken for data.
+_MAX_LIST_ITEMS = 16
 
 Integers = dict[str, int]
 
@@ -20,7 +27,11 @@ def find_integers(replica: Replica) -> Integers:
     frame = inspect.currentframe()
     while frame is not None:
         if _belongs_to_script(frame.f_globals.get("__name__")):
-            found += [pair for name, value in list(frame.f_locals.items()) for pair in _integers(name, value)]
+            for name, value in list(frame.f_locals.items()):
+                found += islice(_integers(name, value), _MAX_ITEMS)
+                # A scheduler's count matters only to a script that reads it, because its rates are copied.
+                if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
+                    found += _integers(f"{name}.last_epoch", vars(value).get("last_epoch"))
         frame = frame.f_back
     for name, module in replica.modules().items():
         found += _integers(f"model.{name}".removesuffix("."), module, depth=1)
@@ -38,13 +49,18 @@ def find_lagging(own: Integers, others: Integers, counts: Collection[int]) -> li
 def _integers(path: str, value: object, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int]]:
     if type(value) is int:
         yield path, value
+    elif type(value) is Tensor:
+        if value.ndim == 0 and value.dtype in (torch.int32, torch.int64) and not value.is_meta:
+            yield path, int(value)
     elif depth > 0:
         for member in _members(path, value):
             yield from _integers(*member, depth - 1)
 
 
 def _members(path: str, value: object) -> list[Named]:
-    """Return the items of a dict, or the attributes of a script's object. This calls none of the script's code."""
+    """Return the items of a container, or the attributes of a script's object. This calls none of the script's code."""
+    if type(value) is list or type(value) is tuple:
+        return [(f"{path}[{index}]", item) for index, item in enumerate(value if len(value) <= _MAX_LIST_ITEMS else [])]
     if type(value) is dict:
         members, form = value, "{}[{!r}]"
     elif type(value) in NAMESPACES or (_belongs_to_script(type(value).__module__) and type(value).__dictoffset__):
@@ -52,7 +68,12 @@ def _members(path: str, value: object) -> list[Named]:
     else:
         return []
     items = list(members.items()) if len(members) <= _MAX_ITEMS else []
-    return [(form.format(path, key), member) for key, member in items if type(key) is str and key[:2] != "__"]
+    return [(form.format(path, key), member) for key, member in items if _is_searched(key)]
+
+
+def _is_searched(key: object) -> bool:
+    """Return whether to follow an attribute or key. `find_integers` lists the submodules of models by name."""
+    return type(key) is str and not key.startswith("__") and key != "_modules"
 
 
 def _belongs_to_script(module: object) -> bool:

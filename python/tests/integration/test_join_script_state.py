@@ -135,6 +135,30 @@ def test_a_replacement_names_the_counters_that_lag(strategy):
     assert launch(train_with_counters, strategy, replace=True) == [[], [counters]]
 
 
+def train_with_indirect_counters():
+    messages = []
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    model, trainer, ticks = mlp(), SimpleNamespace(callbacks=[SimpleNamespace(step=0)]), torch.tensor(0)
+    flock = dunlin.join(model, optimizer := sgd(model))
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1000)
+    for epoch in range(3):
+        for batch in loader:
+            if epoch == 1 and scheduler.last_epoch >= 15:
+                replace_rank_1(flock)
+            train(model, optimizer, [batch])
+            scheduler.step()
+            trainer.callbacks[0].step += 1
+            ticks += 1
+    flock.leave()
+    return [message.split(": ")[2].split(". ")[0] for message in messages if "counters lag" in message]
+
+
+def test_a_replacement_finds_counters_in_lists_tensors_and_schedulers():
+    counters = "scheduler.last_epoch, ticks, trainer.callbacks[0].step"
+    assert launch(train_with_indirect_counters, replace=True) == [[], [counters]]
+
+
 def find_last_batch():
     model, is_last = mlp(), []
     flock = dunlin.join(model, optimizer := sgd(model))
