@@ -359,6 +359,20 @@ fn an_incompatible_parent_is_rejected_and_nothing_changes() {
 }
 
 #[test]
+fn a_relative_penalty_replaces_the_absolute_one_of_the_parent() {
+    let dir = TestDir::new();
+    let nonzeros = |options: &str| {
+        let command = format!("train {options} --train synth:lasso?n=200&columns=20 --quiet");
+        let table = dunlin(&dir, &command).assert_exit(0).out;
+        table.lines().find(|line| line.starts_with("nonzeros")).unwrap().to_string()
+    };
+    let (parent, expected) =
+        (nonzeros("lasso --set lambda=1e-6 --out parent"), nonzeros("lasso --set lambda_fraction=0.9"));
+    assert_ne!(parent, expected);
+    assert_eq!(nonzeros("--from parent --set lambda_fraction=0.9"), expected);
+}
+
+#[test]
 fn models_are_promoted_and_rolled_back() {
     let dir = with_ratings();
     dunlin(&dir, "rollback live").assert_rejected(&["no model has been promoted"]);

@@ -30,6 +30,9 @@ pub struct WarmStartRules {
     pub absent: Absent,
     /// The names of the settings that must equal those of the parent.
     pub fixed_settings: &'static [&'static str],
+    /// Pairs of a setting and an optional one that takes precedence over it. A run that sets the first does not inherit
+    /// the second.
+    pub alternatives: &'static [[&'static str; 2]],
     /// The default number of epochs, if it differs from that of a run without a parent.
     pub epochs: Option<usize>,
     /// For a model that reconstructs its rows: the weight of the squared error in `test_objective`. Otherwise 0.
@@ -39,12 +42,17 @@ pub struct WarmStartRules {
 impl WarmStartRules {
     /// Creates the rules.
     pub fn new(absent: Absent, fixed_settings: &'static [&'static str]) -> WarmStartRules {
-        WarmStartRules { absent, fixed_settings, epochs: None, reconstruction_weight: 0.0 }
+        WarmStartRules { absent, fixed_settings, alternatives: &[], epochs: None, reconstruction_weight: 0.0 }
     }
 
     /// Sets [`WarmStartRules::reconstruction_weight`].
     pub fn with_reconstruction_weight(self, reconstruction_weight: f64) -> WarmStartRules {
         WarmStartRules { reconstruction_weight, ..self }
+    }
+
+    /// Sets [`WarmStartRules::alternatives`].
+    pub fn with_alternatives(self, alternatives: &'static [[&'static str; 2]]) -> WarmStartRules {
+        WarmStartRules { alternatives, ..self }
     }
 
     /// Sets the default number of epochs.

@@ -129,9 +129,17 @@ impl ParentCard {
             return Err(self.id.error(&format!("this is a {parent} model, so {name} cannot start from it")));
         }
         let mut pairs = setting_pairs(&self.card.settings);
+        let inherited = pairs.len();
         pairs.extend(overrides.into_iter().map(|(name, text)| (name.into(), text.into())));
         let settings = model.settings(pairs.iter().map(|(name, text)| (name.as_str(), text.as_str())))?;
         let (mut settings, rules) = (model.prepare_warm_start)(&settings)?;
+        let is_given =
+            |name: &str| pairs[inherited..].iter().any(|(given, text)| given == name && text != "null");
+        for [_, preferred] in
+            rules.alternatives.iter().filter(|[name, preferred]| is_given(name) && !is_given(preferred))
+        {
+            settings[preferred] = Value::Null;
+        }
         for name in rules.fixed_settings {
             let (requested, required) = (&settings[name], &self.card.settings[name]);
             if requested != required {

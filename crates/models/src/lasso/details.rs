@@ -19,7 +19,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "lambda_fraction",
             "above 0 to 1, or null",
-            "λ as a fraction of the smallest λ at which all coefficients are zero",
+            "unless lambda is set: λ as a fraction of the smallest λ at which all coefficients are zero",
         ),
         setting(
             "path",

@@ -243,7 +243,9 @@ impl Settings for LassoSettings {
             )));
         }
         self.solver = SolverName::Cg;
-        Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
+        Ok(Some(
+            WarmStartRules::new(Absent::Weakened, &[]).with_alternatives(&[["lambda_fraction", "lambda"]]),
+        ))
     }
 
     /// Selects `cg`. The other solvers need all rows of a lane at once.
