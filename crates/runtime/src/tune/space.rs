@@ -100,6 +100,8 @@ fn dimensions(model: &Model, search: &Search, is_table: bool) -> Result<Vec<Dime
     }
     let ranges = default_ranges(model.name, is_table);
     let ranges = ranges.as_object().into_iter().flatten();
+    let uses_als = search.fixed.iter().any(|(name, text)| name == "solver" && text == "als");
+    let ranges = ranges.filter(|(name, _)| !(uses_als && *name == "rate"));
     let ranges = ranges.filter(|(name, _)| search.fixed.iter().all(|(fixed, _)| fixed != *name));
     let dimensions: Vec<Dimension> = ranges
         .filter_map(|(name, values)| {
@@ -207,6 +209,15 @@ pub(super) fn grid(model: &Model, run: &Run, search: &Search, data: &Data) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn als_has_no_learning_rate_to_search() {
+        let model = dunlin_models::MODELS.iter().find(|model| model.name == "mf").unwrap();
+        let search = Search { fixed: vec![("solver".into(), "als".into())], ..Search::default() };
+        let names: Vec<String> =
+            dimensions(model, &search, false).unwrap().into_iter().map(|it| it.name).collect();
+        assert_eq!(names, ["rank", "regularisation"]);
+    }
 
     #[test]
     fn every_default_value_is_a_valid_setting() {
