@@ -57,6 +57,14 @@ fn implicit_model_recommends_from_clicks() {
             == 5,
         "{with_seen}"
     );
+    dir.write("header.csv", "u0\nu1\nu5\n").write("seen.tsv", "ann\ti11\nbob\ti14\n");
+    assert_eq!(dunlin(&dir, "recommend run --users header.csv --header yes --n 3").out, listed_users.out);
+    let is_recommended = |flags: &str| {
+        let table = dunlin(&dir, &format!("recommend run --new new.tsv --n 21 {flags}")).assert_exit(0).out;
+        ["i2", "i11", "i14"].map(|item| items(&table, "ann").contains(&item))
+    };
+    assert_eq!(is_recommended("--seen seen.tsv"), [false, false, true]);
+    assert_eq!(is_recommended("--include-seen"), [true; 3]);
     let new_user = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
     let found = items(&new_user.out, "ann");
     assert!(

@@ -228,12 +228,12 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
 
 /// Returns the user IDs in a text file with one per line, in standard input (`-`), or in Parquet or Arrow files. These need
 /// a single column, or the user column of the `training` data. It skips nulls and empty lines, and removes the quotes in a
-/// `.csv` file.
+/// `.csv` file. If a text file `has_header`, its first ID is skipped.
 ///
 /// # Errors
 /// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has no such column, or has
 /// floats that are too large to be exact.
-pub fn read_ids(source: &str, training: &Schema) -> Result<Vec<String>> {
+pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<Vec<String>> {
     if let Some(ids) = read_columnar_ids(source, training)? {
         return Ok(ids);
     }
@@ -254,7 +254,7 @@ pub fn read_ids(source: &str, training: &Schema) -> Result<Vec<String>> {
         ids.extend(Some(String::from_utf8_lossy(id).trim().to_string()).filter(|id| !id.is_empty()));
         Ok(splitter.is_open())
     })?;
-    Ok(ids)
+    Ok(ids.into_iter().skip(has_header.into()).collect())
 }
 
 /// Returns the non-null user IDs in Parquet or Arrow files, or `None` if `source` has another kind of file.

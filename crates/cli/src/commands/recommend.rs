@@ -12,7 +12,7 @@ use dunlin_report::recommendations::{self, Queries};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::output_paths::stored_inputs;
 use dunlin_runtime::train::log_data_warnings;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The maximum number of unknown users to name in a warning.
@@ -77,8 +77,9 @@ impl Recommend {
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) =
                 self.read_new_users(saved_model, file)?.into_iter().unzip();
+            let excluded = self.excluded_for_new_users(saved_model, &names, &ratings)?;
             recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
-                recommender.recommend_for_new_users(&ratings, self.n, emit)
+                recommender.recommend_for_new_users(&ratings, &excluded, self.n, emit)
             })
         } else {
             let (names, users) = self.requested_users(saved_model)?;
@@ -105,9 +106,11 @@ impl Recommend {
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            let ids = read_ids(&file.to_string_lossy(), saved_model.schema())?;
-            let is_header =
-                |id: &String| saved_model.schema().has_named_column(id) && !known_ids.contains(id);
+            let header = self.read_args.apply_to(ReadOptions::default())?.header;
+            let ids = read_ids(&file.to_string_lossy(), saved_model.schema(), header == Some(true))?;
+            let is_header = |id: &String| {
+                header.is_none() && saved_model.schema().has_named_column(id) && !known_ids.contains(id)
+            };
             let header_lines = usize::from(ids.first().is_some_and(is_header));
             requested.extend(ids.into_iter().skip(header_lines));
             if requested.is_empty() {
@@ -138,6 +141,25 @@ impl Recommend {
             ));
         }
         Ok(known_users.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
+    }
+
+    /// Returns the items to exclude for each new user: those of its `ratings`, and any in `--seen`.
+    fn excluded_for_new_users(
+        &self,
+        saved_model: &SavedModel,
+        names: &[String],
+        ratings: &[Vec<(u32, f32)>],
+    ) -> Result<Vec<Vec<u32>>> {
+        let seen = match self.seen.seen.as_slice() {
+            _ if self.seen.include_seen => return Ok(vec![Vec::new(); names.len()]),
+            [] => BTreeMap::new(),
+            files => self.read_new_users(saved_model, &files.join("\n"))?,
+        };
+        let items = |(name, own): (&String, &Vec<(u32, f32)>)| {
+            let all = own.iter().chain(seen.get(name).into_iter().flatten());
+            BTreeSet::from_iter(all.map(|(item, _)| *item)).into_iter().collect()
+        };
+        Ok(names.iter().zip(ratings).map(items).collect())
     }
 
     /// Reads the ratings of each user in `file`, skipping unknown items.

@@ -17,7 +17,7 @@ pub(crate) struct SeenItemsArgs {
     pub(crate) seen: Vec<String>,
     /// Recommenders: do not exclude known interactions
     #[arg(long, conflicts_with = "seen")]
-    include_seen: bool,
+    pub(crate) include_seen: bool,
 }
 
 impl SeenItemsArgs {

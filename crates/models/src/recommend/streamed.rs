@@ -92,25 +92,25 @@ impl StreamedRecommender<'_> {
         self.rank_in_batches(users.len(), n, 2 * max_block_bytes + batch_bytes, &load, visit)
     }
 
-    /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts.
+    /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts. It omits their
+    /// `excluded` items.
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
     pub fn recommend_for_new_users(
         &self,
         users: &[Vec<(u32, f32)>],
+        excluded: &[Vec<u32>],
         n: usize,
         visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let sums = self.scorer.initial_sums(&self.items)?;
         let load = |batch: Range<usize>| {
-            let (mut rows, mut seen) =
-                (Factors { width: self.items.shape().1, values: Vec::new() }, Vec::new());
-            for ratings in &users[batch] {
+            let mut rows = Factors { width: self.items.shape().1, values: Vec::new() };
+            for ratings in &users[batch.clone()] {
                 rows.values.extend(self.scorer.fold_in(&self.items, &sums, ratings)?);
-                seen.push(ratings.iter().map(|(item, _)| *item).collect());
             }
-            Ok((rows, seen))
+            Ok((rows, excluded[batch].to_vec()))
         };
         self.rank_in_batches(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
     }
