@@ -31,6 +31,7 @@ mod words;
 
 use super::collective::Group;
 use super::input::Input;
+use super::multi_file::subheader_warning;
 use super::precision::PrecisionCheck;
 use super::reader::{LoadedData, Reader};
 use super::splits::{Boundary, ParseAttempt, Splits};
@@ -83,13 +84,17 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
         &|splits, max_rows| Profile::scan(splits, &layout, max_rows),
         &|splits, plan| {
             splits.try_parse(|split, is_last, input| {
-                parse(input, (split, is_last), &layout, RowParser::new(plan, &layout, reader, is_last), group)
+                parse(input, (split, is_last), &layout, RowParser::new(plan, &layout, reader), group)
             })
         },
     )?;
     if reader.schema.is_none_or(|schema| schema.header != Some(true)) {
         loaded.notes.understood.remarks.extend(layout.doubtful_header_warning(&sample));
     }
+    let training_units = reader.schema.map(|schema| &schema.subheader);
+    let change = training_units
+        .and_then(|units| subheader_warning((&layout.subheader, &file), (units, "the training data")));
+    loaded.notes.understood.remarks.extend(change);
     Ok(loaded)
 }
 
@@ -215,6 +220,10 @@ fn parse(
             }
             Ok(splitter.is_open())
         })?;
+        match input.has_ended_within_file() {
+            true => parser.end_within_file().map_err(|message| input.file_error(message))?,
+            false => parser.end_file(),
+        }
         Ok(parser.skip_padding())
     });
     if let Err(error) = parsed {

@@ -13,7 +13,7 @@ use crate::location::{is_remote, reject_unsupported_url};
 use crate::progress::CountingReader;
 use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
-use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
+use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Encoding, decompress};
 pub(crate) use encodings::{EncodingOverride, fallback_encoding, needs_encoding};
 pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use replay::Replay;
@@ -257,18 +257,10 @@ impl Input {
         Ok(Input { remaining: Some(Box::new(remaining)), ..input })
     }
 
-    /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
-    /// the first file, which the others must match, and whether the [legacy rules](crate::Reader) apply.
-    pub(crate) fn concatenate_files(&mut self, table: Option<(&Dialect, Hints, bool)>) {
-        let name = self.name.clone();
+    /// Makes [`Input::next_line`] continue into the following files. Those of a table must match the `first`.
+    pub(crate) fn concatenate_files(&mut self, first: Option<FirstTable>) {
         if let Some(remaining) = &mut self.remaining {
-            remaining.is_concatenated = true;
-            remaining.first = table.map(|(dialect, hints, legacy_rules)| FirstTable {
-                name,
-                dialect: dialect.clone(),
-                hints,
-                legacy_rules,
-            });
+            (remaining.is_concatenated, remaining.first) = (true, first);
         }
     }
 

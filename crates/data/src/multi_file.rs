@@ -10,7 +10,9 @@ use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
-pub(crate) use headers::{FirstTable, include_leading_rows, skip_header};
+pub(crate) use headers::{
+    FirstTable, Subheader, include_leading_rows, read_subheader, skip_header, subheader_warning,
+};
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 

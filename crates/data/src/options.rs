@@ -240,6 +240,7 @@ pub enum ScaleSensitivity {
 impl ReadOptions {
     /// Sets an option from text. `name` is its command-line flag without dashes; empty `values` leave it
     /// unchanged.
+    /// Ignoring the weight column removes it, so set `weight` after `ignore` if both are given.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for an unknown option or an invalid value.
@@ -263,7 +264,10 @@ impl ReadOptions {
             ("decimal", [value]) => {
                 self.decimal_comma = Some(parse_choice("--decimal", value, ["comma", "point"])?)
             }
-            ("ignore", _) => self.ignore = values.to_vec(),
+            ("ignore", _) => {
+                self.weight.take_if(|weight| values.contains(weight));
+                self.ignore = values.to_vec();
+            }
             ("categorical", _) => self.categorical = values.to_vec(),
             (NUMERIC_ROLE | TEXT_ROLE, _) => self.set_role(name, values),
             ("columns", _) => {

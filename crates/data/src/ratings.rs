@@ -27,6 +27,7 @@ use super::collective::Group;
 use super::csv::is_missing_class;
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
+use super::multi_file::{FirstTable, Subheader};
 use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
 use super::spellings::{find_equivalent, is_in_scientific_notation};
@@ -540,7 +541,13 @@ fn parse_split(
         }
         None => RatingsParser::netflix(reader.options, builder),
     };
-    input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints, reader.legacy_rules)));
+    input.concatenate_files(layout.map(|layout| FirstTable {
+        name: input.name().into(),
+        dialect: layout.dialect.clone(),
+        subheader: Subheader::new(),
+        hints: layout.hints,
+        legacy_rules: reader.legacy_rules,
+    }));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
     let mut report_progress = group.progress_reporter();
     input.for_each_file(|input| {

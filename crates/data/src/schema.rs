@@ -23,6 +23,9 @@ pub struct Schema {
     pub(crate) header: Option<bool>,
     /// Whether more header rows, such as units, follow the column names.
     pub(crate) has_subheader: bool,
+    /// Their text for each column. Earlier models do not have it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) subheader: BTreeMap<String, String>,
     /// Whether the decimal mark is a comma; `None` if no number in the table determines it.
     pub(crate) decimal_comma: Option<bool>,
     /// Whether the decimal mark is a comma, for each column that has a decimal mark of its own.

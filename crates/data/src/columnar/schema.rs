@@ -23,6 +23,8 @@ pub(crate) enum Type {
     Text,
     /// Values without a declared type, which is then inferred as for a CSV file.
     Unknown,
+    /// Numbers of seconds. Plain numbers in another file may have any unit.
+    Duration,
     /// Vectors of this size.
     Vector(usize),
     /// Values that cannot be read, with a description.
@@ -67,7 +69,7 @@ pub(super) type Key = (String, usize);
 impl Field {
     /// Returns whether the column has one readable value per row.
     pub(crate) fn is_scalar(&self) -> bool {
-        matches!(self.value_type, Type::Number | Type::Text | Type::Unknown)
+        matches!(self.value_type, Type::Number | Type::Duration | Type::Text | Type::Unknown)
     }
 
     /// Checks that the lists or vectors of this column in `file` have the `expected` length of the training data.
@@ -86,6 +88,7 @@ impl Field {
         match (&self.value_type, self.kind) {
             (Type::Vector(_), _) | (_, FieldKind::Element { .. }) => "lists of numbers",
             (Type::Number, _) => "numbers",
+            (Type::Duration, _) => "durations",
             (Type::Text, _) => "text or dates",
             (Type::Unknown | Type::Unsupported(_), _) => "another type",
         }
@@ -107,7 +110,8 @@ pub(super) fn scalar_type(data_type: &DataType) -> Option<Type> {
     match data_type {
         Dictionary(_, values) if !matches!(**values, Dictionary(..)) => scalar_type(values),
         Null => Some(Type::Unknown),
-        Boolean | Duration(_) => Some(Type::Number),
+        Boolean => Some(Type::Number),
+        Duration(_) => Some(Type::Duration),
         Utf8 | LargeUtf8 | Utf8View | Binary | LargeBinary | BinaryView | FixedSizeBinary(_) => {
             Some(Type::Text)
         }

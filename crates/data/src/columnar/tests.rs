@@ -600,9 +600,22 @@ fn user_ids_may_be_directory_keys() {
             std::fs::create_dir_all(directory.path(&format!("users/{key}={id}"))).unwrap();
             directory.write(&format!("users/{key}={id}/part.parquet"), &part);
         }
-        crate::read_ids(&directory.path("users"), &training)
+        crate::read_ids(&directory.path("users"), &training, false)
     };
     assert_eq!(read_ids("user", "segment").unwrap(), ["1", "2"]);
     assert_eq!(read_ids("day", "customer_id").unwrap(), ["51", "52"]);
     assert!(read_ids("who", "segment").unwrap_err().to_string().contains("found segment, who"));
+}
+
+#[test]
+fn durations_and_plain_numbers_are_not_mixed() {
+    let directory = TestDir::new();
+    let durations: ArrayRef = Arc::new(DurationMillisecondArray::from(vec![1500, 0]));
+    for (name, waits) in [("0.parquet", durations), ("1.parquet", integers(&[1500, 0]))] {
+        directory.write(name, &encode(vec![("wait", waits), ("label", integers(&[0, 1]))], 3, 2));
+    }
+    assert_rejected(
+        read_with_notes(&directory.path(""), &one_block(), None),
+        &["has type Int64, but durations"],
+    );
 }

@@ -56,7 +56,7 @@ pub(crate) fn read(corpus: &Corpus, source: &str, reader: Reader) -> Result<Load
     plan.is_numeric_label = false;
     plan.names.classes.extend(corpus.files.iter().filter(|_| has_labels).map(|name| class_of(name)));
     plan.names.classes.dedup();
-    let mut parser = RowParser::new(&plan, &layout, reader, true);
+    let mut parser = RowParser::new(&plan, &layout, reader);
     let pass = Pass::join(&|| storage::total_bytes(&corpus.files));
     for name in &corpus.files {
         let class = class_of(name);

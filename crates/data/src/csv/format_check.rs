@@ -6,6 +6,8 @@
 
 use super::columns::{Plan, Role};
 use super::hashing::{Sketch, ValueSample, hashed_features};
+use super::labels::find_similar;
+use super::merge::similar_categories_warning;
 use super::parser::ParsedSplit;
 use super::vocabulary::{canonical, normalize};
 use crate::columnar::directory_values;
@@ -110,6 +112,10 @@ impl<'a> FormatCheck<'a> {
             if reader.is_training() {
                 remarks
                     .extend(column.merged_values_warning().filter(|_| !reader.options.has_legacy_hashing()));
+                remarks.extend(similar_categories_warning(
+                    &column.name,
+                    find_similar(column.sample.iter().map(|(_, value)| value)),
+                ));
                 loaded.schema.hashed_values.insert(column.name.clone(), column.summarize(earlier));
             }
         }
@@ -313,5 +319,6 @@ mod tests {
         let warnings = |values: [&str; 2]| read(Reader::new(&options), values).notes.warnings();
         assert!(matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category")));
         assert_eq!(warnings(["3", "3.0"]), [""; 0]);
+        assert!(matches!(&warnings(["red", "RED"])[..], [text] if text.contains("are separate categories")));
     }
 }

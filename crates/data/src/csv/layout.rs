@@ -4,7 +4,7 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
-use crate::multi_file::include_leading_rows;
+use crate::multi_file::{FirstTable, Subheader, include_leading_rows, read_subheader};
 use crate::reader::Reader;
 use dunlin_error::Result;
 use dunlin_text::{
@@ -15,8 +15,7 @@ use std::collections::HashSet;
 
 pub(super) struct Layout {
     pub(super) dialect: Dialect,
-    /// Whether more header rows follow the column names.
-    pub(super) has_subheader: bool,
+    pub(super) subheader: Subheader,
     /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has
     /// none, so that a text column cannot change how the features are parsed.
     first_decimals: Decimals,
@@ -41,7 +40,7 @@ enum Rules {
 pub(super) enum ExtraLine {
     /// A copy of the header, as concatenated files have.
     Header,
-    /// Text without separators, such as `Source: census`. It is allowed only below the last row.
+    /// Text without separators, such as `Source: census`. It is allowed only below the last row of a file.
     Footnote,
 }
 
@@ -68,18 +67,22 @@ impl Layout {
         } else {
             Decimals::Point
         });
-        let from_first_line = Dialect { first_line: 1, ..dialect.clone() };
-        let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
-        let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
+        let subheader = read_subheader(head, &dialect);
         let rules = if reader.legacy_rules { Rules::LegacyText } else { Rules::Text };
         let first_decimals = first_decimals.unwrap_or(dialect.decimals);
-        Ok(Layout { dialect, has_subheader, first_decimals, hints, rules })
+        Ok(Layout { dialect, subheader, first_decimals, hints, rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
     pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
         let first_decimals = dialect.decimals;
-        Layout { dialect, has_subheader: false, first_decimals, hints: Hints::default(), rules: Rules::Typed }
+        Layout {
+            dialect,
+            subheader: Subheader::new(),
+            first_decimals,
+            hints: Hints::default(),
+            rules: Rules::Typed,
+        }
     }
 
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
@@ -132,8 +135,13 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        let dialect = Dialect { decimals: self.first_decimals, ..self.dialect.clone() };
-        input.concatenate_files(Some((&dialect, self.hints, self.rules == Rules::LegacyText)));
+        input.concatenate_files(Some(FirstTable {
+            name: input.name().into(),
+            dialect: Dialect { decimals: self.first_decimals, ..self.dialect.clone() },
+            subheader: self.subheader.clone(),
+            hints: self.hints,
+            legacy_rules: self.rules == Rules::LegacyText,
+        }));
         Ok(())
     }
 }

@@ -190,14 +190,19 @@ fn remarks(plan: &mut Plan, stats: &ParseStats, values: &Entries, reader: Reader
     for (index, (Category { column, .. }, values)) in
         plan.names.categories.iter().zip(values_to_compare).enumerate()
     {
-        if let Some([one, other]) = find_similar(values.into_iter()).or(equivalent.remove(&index)) {
-            remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
-        }
+        remarks.extend(similar_categories_warning(
+            column,
+            find_similar(values.into_iter()).or(equivalent.remove(&index)),
+        ));
     }
     let variances = std::mem::take(&mut plan.variances);
     remarks.extend(scale_check::warning(variances, reader.options.units, stats.rows as f64));
     remarks.extend(stats.value_warnings(plan));
     remarks
+}
+
+pub(super) fn similar_categories_warning(column: &str, values: Option<[&str; 2]>) -> Option<String> {
+    values.map(|[one, other]| format!("column {column:?}: {one:?} and {other:?} are separate categories"))
 }
 
 fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
@@ -207,7 +212,8 @@ fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
         .filter_map(|(column_name, format)| Some((column_name.clone(), format.decimal_comma?)));
     let formats = formats.filter(|(_, format)| !format.unit.is_empty());
     Schema {
-        has_subheader: layout.has_subheader,
+        has_subheader: !layout.subheader.is_empty(),
+        subheader: layout.subheader.clone(),
         header: Some(!layout.dialect.names.is_empty()),
         // Typed columns are formatted with decimal points, which says nothing about the user's
         // files, so only a decimal comma is stored.

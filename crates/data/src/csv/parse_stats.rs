@@ -37,8 +37,8 @@ pub(super) struct ParseStats {
     pub(super) trailing_empty_rows: u64,
     /// The number of rows that start with one of [`TOTAL_ROW_LABELS`].
     pub(super) totals_row_count: u64,
-    /// The index in [`TOTAL_ROW_LABELS`] of the word that the last row starts with.
-    pub(super) last_row_totals_label: Option<usize>,
+    /// For each file whose last row starts with one of them, the index of that word.
+    pub(super) final_totals: Vec<usize>,
 }
 
 impl ParseStats {
@@ -49,9 +49,6 @@ impl ParseStats {
     /// Adds the counts of the `next` split. Its labels are ignored.
     pub(super) fn append(mut self, next: ParseStats) -> ParseStats {
         let offset = self.parsed_rows();
-        if next.parsed_rows() > 0 {
-            self.last_row_totals_label = next.last_row_totals_label;
-        }
         self.dropped_rows.extend(next.dropped_rows.iter().map(|row| offset + row));
         self.rows += next.rows;
         self.zero_weight_rows += next.zero_weight_rows;
@@ -64,6 +61,7 @@ impl ParseStats {
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
         self.totals_row_count += next.totals_row_count;
+        self.final_totals.extend(next.final_totals);
         self
     }
 
@@ -123,11 +121,13 @@ impl ParseStats {
             warnings
                 .push(format!("skipped {} of text below the table", count_with_noun(self.footnotes, "line")));
         }
-        if let (Some(total), 1) =
-            (self.last_row_totals_label.and_then(|index| TOTAL_ROW_LABELS.get(index)), self.totals_row_count)
-        {
+        // If other rows start with such a word too, it is an ordinary value.
+        let files = self.final_totals.len() as u64;
+        let total = self.final_totals.first().and_then(|index| TOTAL_ROW_LABELS.get(*index));
+        if let Some(total) = total.filter(|_| files == self.totals_row_count) {
+            let files = if files == 1 { "a file".into() } else { count_with_noun(files, "file") };
             warnings.push(format!(
-                "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
+                "the last row of {files} starts with {total:?} but is read as data; remove it if it sums up the others"
             ));
         }
         if self.trailing_empty_rows > 0 {

@@ -74,8 +74,6 @@ pub(super) struct RowParser<'a> {
     plan: &'a Plan,
     decimals: Decimals,
     has_header: bool,
-    /// Whether the split ends the table, so that it may end in footnotes.
-    is_last_split: bool,
     missing: Missing,
     is_regression: bool,
     pub(super) reader: Reader<'a>,
@@ -104,20 +102,17 @@ pub(super) struct RowParser<'a> {
     /// The first line and the count of the empty rows since the last row with values. They become rows of
     /// data only if another row follows in the same file.
     pending_empty_rows: Option<(u64, u64)>,
-    /// The first line and the count of the footnotes. No row of data may follow them.
+    /// The first line and the count of the footnotes. No row of data may follow them in the same file.
     footnotes: Option<(u64, u64)>,
+    /// The index in [`TOTAL_ROW_LABELS`] of the word that the latest row starts with.
+    totals_label: Option<usize>,
     stats: ParseStats,
     precision: Option<PrecisionCheck>,
     pub(super) bad_value: Option<BadValue>,
 }
 
 impl<'a> RowParser<'a> {
-    pub(super) fn new(
-        plan: &'a Plan,
-        layout: &Layout,
-        reader: Reader<'a>,
-        is_last_split: bool,
-    ) -> RowParser<'a> {
+    pub(super) fn new(plan: &'a Plan, layout: &Layout, reader: Reader<'a>) -> RowParser<'a> {
         let Reader { options, training_data, .. } = reader;
         let fast_columns = plan.roles.iter().zip(&plan.formats).map(|(role, format)| match role {
             Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => {
@@ -135,7 +130,6 @@ impl<'a> RowParser<'a> {
         RowParser {
             decimals: plan.decimals(),
             has_header: !layout.dialect.names.is_empty(),
-            is_last_split,
             missing: options.missing,
             is_regression: options.is_regression(),
             reader,
@@ -155,6 +149,7 @@ impl<'a> RowParser<'a> {
             lines: 0,
             pending_empty_rows: None,
             footnotes: None,
+            totals_label: None,
             stats: ParseStats::default(),
             precision,
             bad_value: None,
@@ -174,6 +169,17 @@ impl<'a> RowParser<'a> {
         rows > 0
     }
 
+    /// Counts the footnotes and the row of totals with which a file has ended.
+    pub(super) fn end_file(&mut self) {
+        self.stats.footnotes += self.footnotes.take().map_or(0, |(_, count)| count);
+        self.stats.final_totals.extend(self.totals_label.take());
+    }
+
+    /// Rejects footnotes at the end of a split whose file continues.
+    pub(super) fn end_within_file(&mut self) -> ParseResult<()> {
+        self.footnotes.map_or(Ok(()), |(line, _)| Err(self.misplaced_footnote(line)))
+    }
+
     pub(super) fn next_line(&mut self) {
         self.lines += 1;
     }
@@ -187,9 +193,6 @@ impl<'a> RowParser<'a> {
     ) -> ParseResult<()> {
         match layout.extra_line(fields.clone()) {
             Some(ExtraLine::Header) => self.stats.repeated_headers += 1,
-            Some(ExtraLine::Footnote) if !self.is_last_split => {
-                return Err(self.misplaced_footnote(self.lines));
-            }
             Some(ExtraLine::Footnote) => self.footnotes.get_or_insert((self.lines, 0)).1 += 1,
             None => {
                 if let Some(first) = fields.clone().find(|field| !field.is_empty()) {
@@ -214,9 +217,9 @@ impl<'a> RowParser<'a> {
 
     /// Records whether the `first` value of a row marks it as a row of totals.
     fn record_first_value(&mut self, first: &[u8]) {
-        self.stats.last_row_totals_label =
+        self.totals_label =
             TOTAL_ROW_LABELS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
-        self.stats.totals_row_count += u64::from(self.stats.last_row_totals_label.is_some());
+        self.stats.totals_row_count += u64::from(self.totals_label.is_some());
     }
 
     /// Returns the error for a `line` that looked like a footnote but is followed by rows of data.
@@ -407,7 +410,6 @@ impl<'a> RowParser<'a> {
     pub(super) fn finish(mut self) -> ParsedSplit {
         self.stats.rows = self.rows.len() as u64;
         self.stats.labels = self.labels.list;
-        self.stats.footnotes = self.footnotes.map_or(0, |(_, count)| count);
         for (column, value) in self.categories.values().filter(|(_, value)| is_in_scientific_notation(value))
         {
             self.stats.rounded_categories.entry(column).or_insert_with(|| value.into());

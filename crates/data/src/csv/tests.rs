@@ -417,6 +417,10 @@ fn weight_column_sets_sample_weights() {
     let (test, notes) =
         parse(test.as_bytes(), &ReadOptions { weight: None, ..options.clone() }, Some(&data)).unwrap();
     assert_eq!((test.blocks[0].weights(), notes.dropped_entries), (&[0.0f32, 3.0][..], 0));
+    let mut ignoring = options.clone();
+    ignoring.set("ignore", &["w".into()]).unwrap();
+    let (unweighted, notes) = parse(table.replace(",c", ",a").as_bytes(), &ignoring, Some(&data)).unwrap();
+    assert!(unweighted.blocks[0].weights().is_empty() && notes.warnings().is_empty());
     let (new, _) = parse(b"seen,height\n0,1\n", &options, Some(&data)).unwrap();
     assert!(new.blocks[0].weights().is_empty());
     let balanced =

@@ -8,11 +8,16 @@ use dunlin_error::Result;
 use dunlin_text::{
     AmbiguousDialect, Decimals, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
 };
+use std::collections::BTreeMap;
+
+/// The header cells below each column's name, such as its unit.
+pub(crate) type Subheader = BTreeMap<String, String>;
 
 /// The first file of a table, which the others must match.
 pub(crate) struct FirstTable {
     pub(crate) name: String,
     pub(crate) dialect: Dialect,
+    pub(crate) subheader: Subheader,
     pub(crate) hints: Hints,
     /// Whether later files are read as older releases did, which stored runs rely on.
     pub(crate) legacy_rules: bool,
@@ -113,7 +118,37 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<St
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())?;
     let decimal_warning = decimal_mark_warning(next.name(), &head, &dialect, table);
-    Ok(skipped_rows_warning(next.name(), &head, &dialect).into_iter().chain(decimal_warning).collect())
+    let unit_warning =
+        subheader_warning((&read_subheader(&head, &dialect), next.name()), (&table.subheader, file));
+    let warnings = [skipped_rows_warning(next.name(), &head, &dialect), decimal_warning, unit_warning];
+    Ok(warnings.into_iter().flatten().collect())
+}
+
+/// Returns the subheader of a table that starts with `head`. It is empty if the column names are its last header row.
+pub(crate) fn read_subheader(head: &str, dialect: &Dialect) -> Subheader {
+    let from_start = Dialect { first_line: 1, ..dialect.clone() };
+    let header = rows(head, &from_start).flatten().take_while(|row| row.line < dialect.first_line);
+    let mut subheader = Subheader::new();
+    for row in header.skip_while(|row| row.fields != dialect.names).skip(1) {
+        for (name, cell) in dialect.names.iter().zip(row.fields) {
+            let text = subheader.entry(name.clone()).or_default();
+            *text = format!("{text} {cell}").trim().into();
+        }
+    }
+    subheader
+}
+
+/// Returns a warning if two tables, each with its name, have different text below the name of a column.
+pub(crate) fn subheader_warning(
+    (found, name): (&Subheader, &str),
+    (expected, other_name): (&Subheader, &str),
+) -> Option<String> {
+    let mut pairs = found.iter().filter_map(|(column, text)| Some((column, text, expected.get(column)?)));
+    let (column, text, other) =
+        pairs.find(|(_, text, other)| text != other && !text.is_empty() && !other.is_empty())?;
+    Some(format!(
+        "column {column:?} is marked {text:?} in {name}, but {other:?} in {other_name}; if these are units, convert the values"
+    ))
 }
 
 /// Returns a warning if a later `file` without a header starts with skipped lines that may be rows.

@@ -159,6 +159,38 @@ fn a_file_that_may_have_another_decimal_mark_is_reported() {
 }
 
 #[test]
+fn each_file_may_end_in_totals_and_footnotes() {
+    let rows = "store,x,label\n1,2,0\n2,3,1\n";
+    let warnings = |first: &str, last: &str| {
+        let directory =
+            TestDir::with_files(&[("0.csv", &format!("{rows}{first}")), ("1.csv", &format!("{rows}{last}"))]);
+        let options = ReadOptions { ignore: vec!["store".into()], ..one_block() };
+        read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat()
+    };
+    let (total, footnote) = ("Total,5,1\n", "Source: sales report\n");
+    assert!(warnings(total, "").contains("the last row of a file starts with \"total\""));
+    assert!(warnings(total, total).contains("the last row of 2 files"));
+    assert_eq!(warnings(&total.repeat(2), ""), "");
+    assert_eq!(warnings(footnote, footnote), "skipped 2 lines of text below the table");
+}
+
+#[test]
+fn other_units_below_the_header_are_reported() {
+    let table =
+        |unit: &str| format!("height,mass,label\nm,{unit},class\n{}", "1.5,60,0\n1.8,80,1\n".repeat(5));
+    let (directory, options) =
+        (TestDir::with_files(&[("0.csv", &table("kg")), ("1.csv", &table("lb"))]), one_block());
+    let training = Reader::new(&options).read(&directory.path("0.csv")).unwrap();
+    let for_evaluation = Reader::new(&options).for_evaluation(&training.data, &training.schema);
+    let warnings =
+        |reader: Reader, name| reader.read(&directory.path(name)).unwrap().notes.warnings().concat();
+    for found in [warnings(Reader::new(&options), ""), warnings(for_evaluation, "1.csv")] {
+        assert!(found.contains("\"mass\" is marked \"lb\"") && found.contains("but \"kg\""), "{found}");
+    }
+    assert_eq!(warnings(for_evaluation, "0.csv"), "");
+}
+
+#[test]
 fn mismatched_files_are_named_in_the_error() {
     let files = [
         ("a1.csv", "user,item,rating\n1,1,1\n"),

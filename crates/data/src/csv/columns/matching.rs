@@ -73,7 +73,12 @@ impl Columns<'_> {
             self.find_override("--weight", options.weight.as_ref(), names.weight.as_ref(), &plan)?.or_else(
                 || weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name))),
             );
-        if let Some(position) = weight.filter(|position| plan.roles[*position] == Role::Skip) {
+        let is_ignored =
+            |position| options.ignore.iter().any(|name| self.find_by_name(name) == Some(position));
+        let is_unweighted = options.weight.is_none() && weight.is_some_and(is_ignored);
+        if let Some(position) =
+            weight.filter(|position| plan.roles[*position] == Role::Skip && !is_unweighted)
+        {
             plan.roles[position] = Role::Weight;
         }
         let has_feature_names = !features.is_empty()
@@ -126,6 +131,7 @@ impl Columns<'_> {
                 .for_each(|role| *role = Role::Skip);
         } else if let Some(name) = &names.weight
             && plan.unknown_columns > 0
+            && !is_unweighted
             && !plan.roles.contains(&Role::Weight)
         {
             plan.remarks.push(format!(

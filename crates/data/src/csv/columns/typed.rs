@@ -101,7 +101,7 @@ impl<'a> Columns<'a> {
         for ((field, role), format) in self.fields.iter().zip(&plan.roles).zip(&mut plan.formats) {
             let problem = match (&field.value_type, role) {
                 (_, Role::Skip | Role::Empty) | (Type::Vector(_), Role::Vector(_)) => continue,
-                (Type::Number, _) => {
+                (Type::Number | Type::Duration, _) => {
                     format.decimal_comma = None;
                     continue;
                 }

@@ -149,8 +149,7 @@ impl<'a> BatchParser<'a> {
         layout: &Layout,
         positions: &'a [usize],
     ) -> BatchParser<'a> {
-        let (mut parser, mut dense_features) =
-            (RowParser::new(plan, layout, columns.reader, true), Vec::new());
+        let (mut parser, mut dense_features) = (RowParser::new(plan, layout, columns.reader), Vec::new());
         if parser.nonzero_features.is_some() {
             parser.values =
                 (0..plan.numeric_count).map(|feature| parser.subtract_origin(feature, 0.0)).collect();
@@ -176,7 +175,8 @@ impl<'a> BatchParser<'a> {
         }
     }
 
-    pub(in crate::csv) fn finish(self) -> ParsedSplit {
+    pub(in crate::csv) fn finish(mut self) -> ParsedSplit {
+        self.parser.end_file();
         self.parser.finish()
     }
 
