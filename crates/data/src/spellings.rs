@@ -7,15 +7,12 @@ use std::collections::BTreeMap;
 
 /// The number of values per column, among those that are not in their normal form, with which all others are compared.
 const MAX_CANDIDATES: usize = 4096;
-/// The smallest integer that common programs write in scientific notation, as C's `%g` does.
-const MIN_ROUNDED_ID: f64 = 1e6;
-
 /// Returns whether `id` looks like `4.61169E+18`, as spreadsheets and pandas write a long integer after rounding it.
 pub(crate) fn is_in_scientific_notation(id: &str) -> bool {
-    let is_large = |value: f64| value.abs() >= MIN_ROUNDED_ID;
+    let may_be_integer = |value: f64| value.abs() >= 1.0;
     matches!(id.strip_prefix('-').unwrap_or(id).as_bytes(), [_, b'.' | b',', ..])
         && id.contains(['e', 'E'])
-        && id.replace(',', ".").parse().is_ok_and(is_large)
+        && id.replace(',', ".").parse().is_ok_and(may_be_integer)
 }
 
 /// Returns two values with the same meaning for each column that has them. `values` yields distinct pairs of a column
