@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterator
 from itertools import islice
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -46,7 +47,7 @@ def find_lagging(own: Integers, others: Integers, counts: Collection[int]) -> li
     return sorted(path for path, lag in lags.items() if lag > 0 and (lag in counts or others[path] in values))
 
 
-def _integers(path: str, value: object, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int]]:
+def _integers(path: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int]]:
     if type(value) is int:
         yield path, value
     elif type(value) is Tensor:
