@@ -421,6 +421,9 @@ fn weight_column_sets_sample_weights() {
     ignoring.set("ignore", &["w".into()]).unwrap();
     let (unweighted, notes) = parse(table.replace(",c", ",a").as_bytes(), &ignoring, Some(&data)).unwrap();
     assert!(unweighted.blocks[0].weights().is_empty() && notes.warnings().is_empty());
+    ignoring.set("ignore", &["height".into()]).unwrap();
+    let (_, notes) = parse(table.as_bytes(), &ignoring, Some(&data)).unwrap();
+    assert!(notes.warnings().concat().contains("--ignore height has no effect"));
     let (new, _) = parse(b"seen,height\n0,1\n", &options, Some(&data)).unwrap();
     assert!(new.blocks[0].weights().is_empty());
     let balanced =

@@ -65,6 +65,14 @@ impl Columns<'_> {
                 None => absent_columns.push(name),
             }
         }
+        let is_feature = |name: &&String| {
+            !self.dialect.names.is_empty()
+                && positions.get(name.as_str()).is_some_and(|position| plan.roles[*position] != Role::Skip)
+        };
+        if let Some(name) = options.ignore.iter().find(is_feature) {
+            plan.remarks
+                .push(format!("--ignore {name} has no effect, because the model was trained on that column"));
+        }
         // The weight column is optional here. In a table with a header, it is not looked up by position,
         // which could select another column.
         let by_position = |name: &String| if self.dialect.names.is_empty() { self.find(name) } else { None };
