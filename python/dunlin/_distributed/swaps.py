@@ -7,6 +7,7 @@ the script has swapped in other weights, or restores a copy from before the aver
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import chain
 from weakref import WeakKeyDictionary
 
@@ -29,7 +30,10 @@ class TrainedWeights:
         self._buffers: dict[str, Tensor] = {}
         #: The parameters that the script changes between steps and then trains, as when it prunes or clips them.
         self._constrained: set[Slot] = set()
-        self._constrained_earlier: set[Slot] = set()
+        #: How often each parameter has been found changed before a step, while others were not.
+        self._partial_changes = Counter[Slot]()
+        #: The values after the latest step of the parameters whose change that average has taken for a constraint.
+        self._unconstrained: dict[Slot, Tensor] = {}
         #: From an average until the next step: each tensor with its trained value and its mean, by its ID.
         self._means: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
         #: The parameters that had other than their trained values during that average, and have not been restored.
@@ -47,14 +51,15 @@ class TrainedWeights:
     def find_constraints(self) -> None:
         """Record which parameters have changed since the latest step. Call this after the next has begun."""
         changed = set(self._strategy.changed_before_step())
-        # A clamp need not change a value in every step. A change of all parameters may have been a single load.
+        # A clamp need not change a value in every step. A single change, or one of all parameters, may be a load.
         if len(changed) < len(self._strategy.trained_values()):
-            self._constrained_earlier |= changed
-        self._constrained = changed | self._constrained_earlier
+            self._partial_changes.update(changed)
+        self._constrained = changed | {slot for slot, count in self._partial_changes.items() if count > 1}
 
     def record_step(self) -> None:
         """Record the weights after an optimizer step."""
         self._buffers, self._means, self._swapped, self._removed = self._copy_buffers(), {}, [], []
+        self._unconstrained = {}
 
     def average(self) -> None:
         """Average the trained weights with the other ranks. `write_average` applies the result."""
@@ -64,6 +69,7 @@ class TrainedWeights:
         # If all parameters have changed, a constraint cannot be distinguished from a swap.
         if self._constrained.issuperset(changed) and len(changed) < len(values):
             for slot in changed:
+                self._unconstrained.setdefault(slot, values[slot].clone())
                 values[slot].copy_(slot.parameter.detach())
         else:
             self._swapped = changed
@@ -97,7 +103,9 @@ class TrainedWeights:
 
     def unaveraged(self) -> list[str]:
         """Return the names of the parameters that the script has changed and that the average has not replaced."""
-        return [slot.name for slot in self._swapped]
+        # If the script restores such a value, the change was a swap after all.
+        restored = [slot for slot, value in self._unconstrained.items() if has_values(slot.parameter, value)]
+        return [slot.name for slot in [*self._swapped, *restored]]
 
     def removed(self) -> list[str]:
         """Return the names of the parameters that left the models before the average, and have not returned."""

@@ -400,10 +400,10 @@ def test_unequal_steps_are_an_error_without_a_signal(tmp_path):
 
 
 def change_one_weight_in(changed_steps):
-    """Train for six steps, and wrap another model. Return the weights before and after that, and the warnings."""
+    """Train for ten steps, and wrap another model. Return the weights before and after that, and the warnings."""
     model = DistributedDataParallel(mlp())
     optimizer = sgd(model)
-    for step in range(6):
+    for step in range(10):
         train(model, optimizer, [batch(step)])
         if step in changed_steps:
             model.module[0].weight.data[0] = 0
@@ -415,12 +415,42 @@ def change_one_weight_in(changed_steps):
 
 
 def test_a_constraint_that_skips_some_steps_is_averaged():
-    own, averaged, messages = zip(*launch(in_group, Settings("local:4"), change_one_weight_in, {0, 5}), strict=True)
+    results = launch(in_group, Settings("local:4"), change_one_weight_in, {0, 3, 9})
+    own, averaged, messages = zip(*results, strict=True)
     assert_identical(averaged)
     torch.testing.assert_close(averaged[0], [(first + second) / 2 for first, second in zip(*own, strict=True)])
     assert messages == ("", "")
 
 
 def test_an_unaveraged_weight_is_reported_when_another_model_is_wrapped():
-    for _, _, message in launch(in_group, Settings("local:4"), change_one_weight_in, {5}):
+    for _, _, message in launch(in_group, Settings("local:4"), change_one_weight_in, {9}):
+        assert "changed parameter 0.weight after the last optimizer step" in message
+
+
+def swap_one_weight_after_changes_in(changed_steps):
+    """Train for ten steps, and evaluate with another weight. Return the final weights and the warnings."""
+    model = DistributedDataParallel(mlp())
+    optimizer, weight = sgd(model), model.module[0].weight.data
+    for step in range(10):
+        train(model, optimizer, [batch(step)])
+        if step in changed_steps:
+            weight[0] = 0
+    backup = weight.clone()
+    weight.fill_(0.5)
+    model.eval()
+    weight.copy_(backup)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        DistributedDataParallel(mlp())
+    return parameters(model), "".join(str(warning.message) for warning in caught)
+
+
+def test_a_swap_is_not_taken_for_a_constraint_because_of_one_earlier_load():
+    final, messages = zip(*launch(in_group, Settings("local:4"), swap_one_weight_after_changes_in, {3}), strict=True)
+    assert_identical(final)
+    assert messages == ("", "")
+
+
+def test_a_swap_that_was_taken_for_a_constraint_is_reported():
+    for _, message in launch(in_group, Settings("local:4"), swap_one_weight_after_changes_in, {0, 3}):
         assert "changed parameter 0.weight after the last optimizer step" in message
