@@ -12,12 +12,15 @@ from torch import Tensor
 from torch.optim import lr_scheduler
 
 from .._references import NAMESPACES, Named, is_library, package_of
+from .loops import loop_variables
 from .replica import Replica
 
 #: The search follows this many attributes or keys, as in ``self.callbacks[0].step``, and skips larger objects.
 _MAX_DEPTH, _MAX_ITEMS = 3, 256
 #: A longer list is taken for data.
 _MAX_LIST_ITEMS = 16
+#: The value of a counter before its first assignment.
+_UNASSIGNED = -1
 
 Integers = dict[str, int]
 
@@ -33,6 +36,7 @@ def find_integers(replica: Replica) -> Integers:
                 # A scheduler's count matters only to a script that reads it, because its rates are copied.
                 if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
                     found += _integers(f"{name}.last_epoch", vars(value).get("last_epoch"))
+            found += [(name, _UNASSIGNED) for name in loop_variables(frame.f_code) if name not in frame.f_locals]
         frame = frame.f_back
     for name, module in replica.modules().items():
         found += _integers(f"model.{name}".removesuffix("."), module, depth=1)
@@ -43,7 +47,9 @@ def find_lagging(own: Integers, others: Integers, counts: Collection[int]) -> li
     """Return the variables that are behind those of the `others`, and follow one of their `counts` of steps."""
     # A count can start at 0, at 1, or at the value that the script has loaded from a checkpoint.
     values = {*counts, *(count - 1 for count in counts)}
-    lags = {path: value - own.get(path, -1) for path, value in others.items()}
+    # A variable that only a loop's body assigns cannot count, but an attribute or item may be created on first use.
+    paths = [path for path in others if path in own or not path.isidentifier()]
+    lags = {path: others[path] - own.get(path, _UNASSIGNED) for path in paths}
     return sorted(path for path, lag in lags.items() if lag > 0 and (lag in counts or others[path] in values))
 
 

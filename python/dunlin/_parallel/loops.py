@@ -37,6 +37,11 @@ def describe_position(ignored: Container[Loop]) -> str:
     return ", ".join(parts)
 
 
+def loop_variables(code: CodeType) -> list[str]:
+    """Return the variables of all ``for`` statements in `code`."""
+    return [name for loop in _find_loops(code) for name in loop.variables]
+
+
 def _is_comparable(value: object) -> bool:
     """Return whether `value` is a counter or the name of a phase. Other text, such as a path, may differ by process."""
     return isinstance(value, int) or (isinstance(value, str) and value.isidentifier())

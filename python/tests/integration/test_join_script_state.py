@@ -150,6 +150,8 @@ def train_with_indirect_counters():
             scheduler.step()
             trainer.callbacks[0].step += 1
             ticks += 1
+            position = scheduler.last_epoch  # It is not carried from one step to the next.
+            assert position > 0
     flock.leave()
     return [message.split(": ")[2].split(". ")[0] for message in messages if "counters lag" in message]
 
