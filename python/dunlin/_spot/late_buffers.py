@@ -34,12 +34,12 @@ class LateBufferMonitor:
             for name in buffers
             if (index, name) not in self._checked
         }
-        if not (late := sorted(key for key in changed if _differs(lanes, *key))):
+        if len(lanes) == 1 or not (late := sorted(changed)):
             return
         self._checked.update(late)
         names = {key: f"buffer {self._model.buffer_name(*key)}" for key in late}
         covered = self._compare(Trigger.starting_with([changed[key] for key in late], names[late[0]], step, samples))
-        if missed := [key for key in late if key not in covered]:
+        if missed := [key for key in late if key not in covered and _differs(lanes, *key)]:
             warnings.warn(
                 f"{names[missed[0]]} first changes in step {step + 1}, and could not be compared with plain "
                 "PyTorch. It becomes the mean over the micro-batches, which suits a moving average; otherwise use "

@@ -88,6 +88,11 @@ def test_an_update_that_starts_later_is_compared_too(update):
     assert_matches_plain(lambda: classifier(Observer(update, start=2)), micro_batches=1)
 
 
+def test_a_later_count_of_samples_is_compared_although_the_micro_batches_agree():
+    with pytest.raises(ValueError, match=r"buffer layers\[1\]\.statistic first changes in step 3"):
+        classifier(Observer(lambda old, rows: old + len(rows), start=2)).train(micro_batches=3)
+
+
 def test_a_moving_average_may_start_later():
     assert_matches_plain(lambda: classifier(Observer(moving_average, start=2)))
 
