@@ -193,8 +193,8 @@ def train(
     from ._spot.constants import Constants, generator_state
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest, scan
-    from ._spot.evaluation_caches import EvaluationCaches
     from ._spot.fingerprint import take_fingerprint
+    from ._spot.leader_attributes import LeaderAttributes
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
     from ._spot.optimizers import as_schedule
@@ -353,9 +353,9 @@ def train(
             model, validation, validate_every, plan.loss_monitor, hooks, micro_batch=micro_batch, global_batch=batch
         )
         validate.check()
-        guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
-        caches = EvaluationCaches(model, micro_batch)
-        after_step = AfterStep(callbacks, validate, caches, guard.for_callbacks, hooks.stop_early)
+        guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint, plan.report_local_state)
+        attributes = LeaderAttributes(model, micro_batch)
+        after_step = AfterStep(callbacks, validate, attributes, guard, hooks.stop_early, total)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks, bool(callbacks))
         leader = make_replica(
             loss_monitor=plan.loss_monitor,
@@ -410,6 +410,8 @@ def train(
             leader.check_trained_model(completed)
             if completed:
                 validate.finish(completed)
+                if model.is_distributed or not hooks.losses:  # this process has not trained
+                    attributes.recompute()
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)

@@ -28,7 +28,7 @@ class Buffer(NamedTuple):
 
     def current(self) -> Tensor | None:
         """Returns what the module now holds in place of `tensor`."""
-        found: Tensor | None = getattr(self.module, self.attribute)
+        found: Tensor | None = getattr(self.module, self.attribute, None)
         return found
 
 
@@ -90,6 +90,8 @@ class Snapshot:
         """Restores the saved values, and returns the new values of the buffers that had changed."""
         changed, self._in_place, self.restored = {}, [], []
         for buffer, saved in self._saved:
+            if buffer.is_persistent and not hasattr(buffer.module, buffer.attribute):  # `train()` may delete a cache
+                buffer.module.register_buffer(buffer.attribute, buffer.tensor)
             current = buffer.current()
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
                 continue  # this is a cache, and restoring only the buffer could contradict the module's attributes

@@ -1,14 +1,15 @@
 """Runs validation and the user's callbacks on the leader after each step."""
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from .._callbacks import EarlyStopping
 
 if TYPE_CHECKING:
-    from .evaluation_caches import EvaluationCaches
+    from .leader_attributes import LeaderAttributes
+    from .side_effects import SideEffectGuard
     from .validation import Validation
 
 
@@ -53,11 +54,11 @@ class AfterStep:
 
     callbacks: list[Callback]
     validate: "Validation"
-    caches: "EvaluationCaches"
-    #: Returns the context in which the callbacks can use the model, given the step and whether it has its weights.
-    model_context: Callable[[int, bool], AbstractContextManager[object]]
+    attributes: "LeaderAttributes"
+    guard: "SideEffectGuard"
     #: Ends the run, given the reason.
     stop: Callable[[str], None]
+    total_steps: int
 
     @property
     def evaluation_interval(self) -> int | None:
@@ -65,14 +66,18 @@ class AfterStep:
         return self.validate.interval or (_ONLY_LAST_STEP if self.callbacks else None)
 
     def __call__(self, step: int, loss: float, has_weights: bool = True) -> None:
-        may_evaluate = has_weights and (self.callbacks or self.validate.is_due(step))
-        with self.caches.cleared() if may_evaluate else nullcontext():
-            progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
+        is_validating = has_weights and self.validate.is_due(step)
+        may_evaluate = is_validating or (has_weights and self.callbacks)
+        with self.attributes.clearing_caches() if may_evaluate else nullcontext():
+            with self.guard.for_validation() if is_validating and step < self.total_steps else nullcontext():
+                progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
             if self.callbacks:
                 self._run_callbacks(progress)
 
     def _run_callbacks(self, progress: Progress) -> None:
-        with self.model_context(progress.step, progress.has_weights):
+        if progress.has_weights:
+            self.attributes.recompute_for_callbacks()
+        with self.guard.for_callbacks(progress.step, progress.has_weights):
             for index, callback in enumerate(self.callbacks):
                 if _is_true(callback(progress)):
                     self.stop(f"callbacks[{index}] returned True after step {progress.step}")

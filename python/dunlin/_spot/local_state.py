@@ -18,7 +18,7 @@ from .nested import differentiable, map_tensors
 from .watchers import Watcher, Write
 
 #: The size up to which a container is compared after every pass, and the number of objects that are.
-_MAX_WATCHED_ITEMS, _MAX_WATCHERS = 1 << 10, 1 << 11
+MAX_WATCHED_ITEMS, _MAX_WATCHERS = 1 << 10, 1 << 11
 
 
 class Change(NamedTuple):
@@ -75,7 +75,7 @@ class LocalState:
                 if not differentiable([write.old, write.read()]):
                     self._writes.setdefault(watcher, {}).setdefault(write.name, write)
             # A log, or a cache with ever new keys, would take longer after every pass.
-            if max(watcher.size(), len(self._writes.get(watcher, ()))) > _MAX_WATCHED_ITEMS:
+            if max(watcher.size(), len(self._writes.get(watcher, ()))) > MAX_WATCHED_ITEMS:
                 self._watchers.remove(watcher)
 
     def external_writes(self) -> list[Write]:
@@ -105,7 +105,7 @@ class LocalState:
 def watch_external_state(roots: list[Named], states: Iterable[ModuleState]) -> list[Watcher]:
     """Returns watchers for what the `roots` can reach and the `states` do not cover."""
     covered = [value for state in states for value in state.covered_objects()]
-    return list(islice(ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered), _MAX_WATCHERS))
+    return list(islice(ExternalState(roots).watch(MAX_WATCHED_ITEMS, covered), _MAX_WATCHERS))
 
 
 def restored(writes: list[Write]) -> ExitStack:

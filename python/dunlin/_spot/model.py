@@ -40,6 +40,7 @@ OPTIMIZER_STREAM = -1
 _MAX_SMALL_ELEMENTS = 1 << 16
 #: The maximum number of characters for the shapes of the inputs in an error message.
 _MAX_SHAPES_LENGTH = 200
+INITIALIZATION_ADVICE = "If only the first pass does that, call the model once before train()"
 
 
 class Span(NamedTuple):
@@ -478,7 +479,7 @@ class Model:
                 raise ValueError(
                     f"{self.label(index)} modifies its parameter {name} in the forward pass or in evaluation mode, so "
                     "workers would diverge; constrain the layer's output instead, and do not merge or rescale weights "
-                    "for evaluation"
+                    f"for evaluation. {INITIALIZATION_ADVICE}"
                 )
 
 

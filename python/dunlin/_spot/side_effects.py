@@ -2,8 +2,8 @@
 
 import warnings
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, cast
 
@@ -43,7 +43,15 @@ class SideEffectGuard:
     so it is an error only if it changes the result of a probe.
     """
 
-    def __init__(self, model: Model, optimizer: object, micro_batch: int, fingerprint: Fingerprint | None) -> None:
+    def __init__(
+        self,
+        model: Model,
+        optimizer: object,
+        micro_batch: int,
+        fingerprint: Fingerprint | None,
+        report_local_state: Callable[[str], None],
+    ) -> None:
+        self._report_local_state = report_local_state
         self._model, self._optimizer, self._micro_batch, self._fingerprint = model, optimizer, micro_batch, fingerprint
         self._reachable = ReachableState()
         self._initial_behavior: Fingerprint | None = None
@@ -72,6 +80,17 @@ class SideEffectGuard:
             with Unavailable(lambda: False, fail).tracking(absent):
                 yield
 
+    def for_validation(self) -> AbstractContextManager[None]:
+        """Returns the context for a validation before further steps. It restores weights and buffers itself."""
+
+        def report(changed: str) -> None:
+            self._report_local_state(
+                f"validation changed {changed}, which affects training, but it runs only on the leader. Give the "
+                "validation samples the sizes of the training samples, or evaluate a copy of the model in a callback"
+            )
+
+        return self._watching("validation", report) if self._model.is_distributed else nullcontext()
+
     def for_step_hooks(self, hooks: StepHooks) -> Guard:
         """Returns the guard for the step hooks. From now on, callbacks see the optimizer as those do."""
         self._step_hooks = hooks
@@ -81,7 +100,7 @@ class SideEffectGuard:
     def _read_only(self, culprit: str, optimizer: Optimizer | None, steps: int, is_hook: bool) -> Iterator[None]:
         """Provides the user's model. Raises `ValueError` if the training state changes within the context."""
         model = self._model
-        watching = self._watching(culprit) if model.is_distributed else nullcontext()
+        watching = self._watching(culprit, partial(_reject_change, culprit)) if model.is_distributed else nullcontext()
         schedule = schedule_parts(self._step_hooks.schedule) if self._step_hooks and model.is_distributed else {}
         with watching, model.ties.copying_settings(), model.as_given(keeps_gradients=is_hook):
             tensors, attributes = _tensor_summaries(model), numeric_attributes(model)
@@ -93,7 +112,8 @@ class SideEffectGuard:
             if name := _first_change(tensors, _tensor_summaries(model)):
                 raise ValueError(
                     f"{culprit} changed or froze {name}, but it runs only on the leader and must not change the "
-                    "model; call model.eval() before a forward pass, or use a copy of the model"
+                    "model; call model.eval() before a forward pass. If evaluation mode itself changes the model, "
+                    "use a copy of the model, or pass validation="
                 )
             attribute = _first_change(attributes, numeric_attributes(model))
         if attribute:  # it may be only a cache or a statistic
@@ -138,8 +158,8 @@ class SideEffectGuard:
             warnings.warn(f"{culprit} changed optimizer.{attribute}, which has no effect on training", stacklevel=1)
 
     @contextmanager
-    def _watching(self, culprit: str) -> Iterator[None]:
-        """Raises `ValueError` if the state outside the model's tensors changes in a way that affects training."""
+    def _watching(self, culprit: str, report: Callable[[str], None]) -> Iterator[None]:
+        """Calls `report` with the names of any changed state outside the model's tensors that affects training."""
         initial = self._initial_behavior = self._initial_behavior or self._probe()
         before = self._snapshot()
         yield
@@ -151,11 +171,8 @@ class SideEffectGuard:
         is_new_data = any(path in before and path not in self._harmless for path in filter(_is_data, changed))
         if self._probe().differs_from(initial) or (is_new_data and self._has_other_samples()):
             suspects = sorted(changed, key=lambda path: path in self._harmless or path in self._reachable.unmentioned)
-            raise ValueError(
-                f"{culprit} changed {', '.join(suspects[:3])}{', ...' * (len(suspects) > 3)}, which affects training, "
-                "but it runs only on the leader and workers would not see the change. To anneal a value, derive it "
-                "from a buffer that the forward pass increments; otherwise, train in one process or with dunlin.join"
-            )
+            report(", ".join(suspects[:3]) + ", ..." * (len(suspects) > 3))
+            self._initial_behavior = None
         if not initial.is_complete:
             warnings.warn(f"{culprit} changed {changed[0]}, which workers do not see", stacklevel=1)
         self._harmless.update(changed)
@@ -176,6 +193,14 @@ class SideEffectGuard:
 
     def _has_other_samples(self) -> bool:
         return self._fingerprint is not None and self._fingerprint.has_other_samples(scan(self._model))
+
+
+def _reject_change(culprit: str, changed: str) -> None:
+    raise ValueError(
+        f"{culprit} changed {changed}, which affects training, but it runs only on the leader and workers would not "
+        "see the change. To anneal a value, derive it from a buffer that the forward pass increments; otherwise, train "
+        "in one process or with dunlin.join"
+    )
 
 
 def _is_data(path: str) -> bool:

@@ -16,7 +16,7 @@ from .dependencies import find_dependencies
 from .late_buffers import BufferKey, LateBufferMonitor
 from .loss_monitor import LossMonitor, Trigger, warn_not_compared
 from .loss_policy import Gather, LossPolicy
-from .model import Model
+from .model import INITIALIZATION_ADVICE, Model
 from .profiling import LayerProfile, estimate_update_ms, profile
 from .running_parameters import find_running_parameter
 from .step_hooks import without_global_hooks
@@ -65,7 +65,10 @@ def prepare(
         )
     _check_running_parameters(model, micro_batch, lanes, strict)
     if dependencies.mutation and is_distributed:
-        raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
+        raise ValueError(
+            f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead. "
+            f"{INITIALIZATION_ADVICE}"
+        )
     if dependencies.written and is_distributed:
         warnings.warn(
             f"the forward pass writes to the parameter {dependencies.written}. Once that changes a value, workers can "
@@ -132,7 +135,7 @@ def prepare(
     monitor = LossMonitor(findings.policy, findings.coverage, compare, exact=exact, has_copy=has_copy)
 
     def compare_buffers(trigger: Trigger) -> set[BufferKey]:
-        if not has_copy:
+        if not has_copy or findings.differences:  # those would be found again
             return set()
         found = verify_micro_batches(model, micro_batch, lanes, exact, activation_mib, trigger, monitor.policy)
         for difference in found.differences:
