@@ -64,6 +64,8 @@ fn implicit_model_recommends_from_clicks() {
         ["i2", "i11", "i14"].map(|item| items(&table, "ann").contains(&item))
     };
     assert_eq!(is_recommended("--seen seen.tsv"), [false, false, true]);
+    dir.write("others.tsv", "u0\ti11\nu1\ti14\n");
+    assert_eq!(is_recommended("--seen others.tsv"), [false, true, true]);
     assert_eq!(is_recommended("--include-seen"), [true; 3]);
     let new_user = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
     let found = items(&new_user.out, "ann");

@@ -11,7 +11,8 @@ use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
 pub use history::{
-    no_ratings, original_batches, original_ratings, ratings_by_user, seen_batches, training_ratings,
+    no_ratings, original_batches, original_ratings, ratings_by_user, seen_batches, seen_by_new_users,
+    training_ratings,
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@ use dunlin_report::recommendations::{self, Queries};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::output_paths::stored_inputs;
 use dunlin_runtime::train::log_data_warnings;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The maximum number of unknown users to name in a warning.
@@ -30,7 +30,7 @@ pub(crate) struct Recommend {
     /// User IDs from the training data
     #[arg(value_name = "USER")]
     user: Vec<String>,
-    /// File with one user ID per line, a Parquet or Arrow file with one column, or - for standard input
+    /// File with one user ID per line, Parquet or Arrow files with one column or the user column, or - for standard input
     #[arg(long, value_name = "FILE")]
     users: Option<PathBuf>,
     /// Recommend for all users in the training data
@@ -77,7 +77,7 @@ impl Recommend {
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) =
                 self.read_new_users(saved_model, file)?.into_iter().unzip();
-            let excluded = self.excluded_for_new_users(saved_model, &names, &ratings)?;
+            let excluded = self.seen.read_for_new_users(&self.run, &predictor, &names, &ratings)?;
             recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
                 recommender.recommend_for_new_users(&ratings, &excluded, self.n, emit)
             })
@@ -141,25 +141,6 @@ impl Recommend {
             ));
         }
         Ok(known_users.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
-    }
-
-    /// Returns the items to exclude for each new user: those of its `ratings`, and any in `--seen`.
-    fn excluded_for_new_users(
-        &self,
-        saved_model: &SavedModel,
-        names: &[String],
-        ratings: &[Vec<(u32, f32)>],
-    ) -> Result<Vec<Vec<u32>>> {
-        let seen = match self.seen.seen.as_slice() {
-            _ if self.seen.include_seen => return Ok(vec![Vec::new(); names.len()]),
-            [] => BTreeMap::new(),
-            files => self.read_new_users(saved_model, &files.join("\n"))?,
-        };
-        let items = |(name, own): (&String, &Vec<(u32, f32)>)| {
-            let all = own.iter().chain(seen.get(name).into_iter().flatten());
-            BTreeSet::from_iter(all.map(|(item, _)| *item)).into_iter().collect()
-        };
-        Ok(names.iter().zip(ratings).map(items).collect())
     }
 
     /// Reads the ratings of each user in `file`, skipping unknown items.

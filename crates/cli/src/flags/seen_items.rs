@@ -4,8 +4,9 @@
 use dunlin::data::Batches;
 use dunlin::model::Predictor;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{no_ratings, original_batches, seen_batches};
+use dunlin_models::recommend::{no_ratings, original_batches, seen_batches, seen_by_new_users};
 use dunlin_runtime::train::log_data_warnings;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Options that select the items to exclude.
@@ -17,7 +18,7 @@ pub(crate) struct SeenItemsArgs {
     pub(crate) seen: Vec<String>,
     /// Recommenders: do not exclude known interactions
     #[arg(long, conflicts_with = "seen")]
-    pub(crate) include_seen: bool,
+    include_seen: bool,
 }
 
 impl SeenItemsArgs {
@@ -29,6 +30,30 @@ impl SeenItemsArgs {
     /// Reads the pairs that recommendations exclude, including those that were added after training.
     pub(crate) fn read_all(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
         self.read_or(run, predictor, || Ok(seen_batches(run, predictor, None)?.0))
+    }
+
+    /// Returns the items to exclude for each of the new `users`: those of its `ratings`, and any in `--seen`.
+    pub(crate) fn read_for_new_users(
+        &self,
+        run: &Path,
+        predictor: &Predictor,
+        users: &[String],
+        ratings: &[Vec<(u32, f32)>],
+    ) -> Result<Vec<Vec<u32>>> {
+        let mut seen = vec![Vec::new(); users.len()];
+        if self.include_seen {
+            return Ok(seen);
+        }
+        if !self.seen.is_empty() {
+            let source = self.seen.join("\n");
+            let (items, notes) = seen_by_new_users(run, predictor, users, &source)?;
+            log_data_warnings(&source, &notes);
+            seen = items;
+        }
+        let merge = |(seen, own): (Vec<u32>, &Vec<(u32, f32)>)| {
+            BTreeSet::from_iter(own.iter().map(|(item, _)| *item).chain(seen)).into_iter().collect()
+        };
+        Ok(seen.into_iter().zip(ratings).map(merge).collect())
     }
 
     fn read_or(

@@ -1,6 +1,7 @@
 //! Reads the items that each user has already interacted with, so that recommendations can exclude them. They
 //! come from a run's training data or from a new file. Training data must still have the pairs that the run read.
 
+use super::streamed::seen_items;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
     Batches, Block, Contents, Data, Notes, PairChecksum, PairHasher, ReadOptions, Reader, Schema,
@@ -37,6 +38,25 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
 /// Fails like [`training_ratings`].
 pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<(Batches, Notes)> {
     read_batches(run, predictor, source, Appended::Accept)
+}
+
+/// Returns the items that each of some new `users` has in `source`, and the notes on it. Other users are skipped.
+///
+/// # Errors
+/// Returns the reader's error if `source` cannot be read.
+pub fn seen_by_new_users(
+    run: &Path,
+    predictor: &Predictor,
+    users: &[String],
+    source: &str,
+) -> Result<(Vec<Vec<u32>>, Notes)> {
+    let mut template = no_ratings(predictor.model());
+    (template.names.rows, template.shape.rows, template.blocks[0].end_row) =
+        (users.to_vec(), users.len(), users.len());
+    let (ratings, notes) =
+        read_history(run, predictor.model(), Some(source), &template, Some(predictor), Appended::Accept)?;
+    let items = seen_items(&ratings, &Vec::from_iter(0..users.len() as u32))?;
+    Ok((items, Notes { unknown_rows: 0, ..notes }))
 }
 
 fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {

@@ -164,7 +164,7 @@ impl StreamedRecommender<'_> {
 }
 
 /// Returns the items of each of `users`, loading each block of `seen` at most once.
-fn seen_items(seen: &Batches, users: &[u32]) -> Result<Vec<Vec<u32>>> {
+pub(super) fn seen_items(seen: &Batches, users: &[u32]) -> Result<Vec<Vec<u32>>> {
     let mut by_block: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (index, user) in users.iter().enumerate() {
         by_block.entry(seen.block_of_user(*user as usize)).or_default().push(index);
