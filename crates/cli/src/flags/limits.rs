@@ -3,6 +3,7 @@
 use dunlin::model::{Limits, Predictor};
 use dunlin::util::humanize::parse_bytes;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::log_line;
 use std::path::Path;
 
 /// The maximum number of threads.
@@ -28,6 +29,12 @@ impl LimitArgs {
             return Err(Error::Usage(format!(
                 "invalid value '{workers}' for --workers: expected 1 to {MAX_WORKERS}"
             )));
+        }
+        if std::env::var("RANK").is_ok_and(|rank| rank == "1") {
+            log_line(
+                "dunlin: warning: this command does not divide its input among ranks, so each one processes all of it; \
+                 start it once, with --workers",
+            );
         }
         let memory = self.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?;
         Predictor::open(run, dunlin_models::MODELS, Limits::new(memory, self.workers))

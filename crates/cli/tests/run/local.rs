@@ -1,6 +1,6 @@
 //! Tests of the restart and stop policies of the local and spot launchers.
 
-use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir};
+use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, dunlin};
 use rustix::process::Signal;
 
 /// Returns a script in which the process that meets `condition` exits once with code 4, and all others wait
@@ -65,6 +65,18 @@ fn a_replacement_that_is_still_connecting_is_stopped_after_the_run() {
     let arguments = ["run", "-n", "2", "--min-workers", "1", "--replace", "--", "sh", "-c", &script];
     dir.start_with_env(&arguments, &[(TIMEOUTS_VARIABLE, "child_exit_grace=1")]).wait().assert_exit(0);
     assert!(dir.path("stopped").exists());
+}
+
+#[test]
+fn predicting_on_several_ranks_gives_one_warning() {
+    let dir = TestDir::new();
+    dunlin(&dir, "train softmax --train sample:digits --epochs 1 --out model").assert_exit(0);
+    let warnings = |ranks| {
+        let predict = [env!("CARGO_BIN_EXE_dunlin"), "predict", "model", "sample:digits-test", "--labels"];
+        let output = dir.start(&[&["run", "-n", ranks, "--"], &predict[..]].concat()).wait().assert_exit(0);
+        output.err.matches("does not divide its input among ranks").count()
+    };
+    assert_eq!([warnings("1"), warnings("3")], [0, 1]);
 }
 
 #[test]
