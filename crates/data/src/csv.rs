@@ -44,6 +44,7 @@ use format_check::FormatCheck;
 pub(crate) use labels::is_missing_class;
 use layout::Layout;
 pub(crate) use layout::has_training_header;
+pub(crate) use parse_stats::TOTAL_ROW_LABELS;
 use parser::{ParsedSplit, RowParser};
 use profile::{MAX_TRACKED_VALUES, Profile};
 pub use vocabulary::match_spellings;

@@ -23,6 +23,7 @@ use dunlin_text::{Dialect, FieldSplitter, Separator};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Read;
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
@@ -240,6 +241,11 @@ pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<Vec
     // `Input::open` would report a missing file with another exit code.
     let reader: Box<dyn Read> = match source {
         "-" => Box::new(std::io::stdin()),
+        _ if Path::new(source).is_dir() => {
+            return Err(Error::Usage(format!(
+                "{source}: only Parquet and Arrow files of IDs may be in a directory; pass one text file, or - for standard input"
+            )));
+        }
         _ => Box::new(File::open(source).map_err(Error::io(format!("cannot read {source}")))?),
     };
     let (mut input, mut ids) = (Input::new(source, reader)?, Vec::new());
@@ -277,7 +283,8 @@ fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<Vec<Strin
             (None, [only]) if !has_keys || is_user_name(&header[*only]) => *only,
             _ => {
                 return Err(Error::Data(format!(
-                    "{name}: expected a single column of IDs, or the user column of the training data; found {}",
+                    "{name}: expected a single column of IDs, or the user column of the training data; found {}. Give the \
+                     column of IDs the name that it had in training",
                     join_truncated(header.into_iter())
                 )));
             }

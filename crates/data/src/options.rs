@@ -265,7 +265,8 @@ impl ReadOptions {
                 self.decimal_comma = Some(parse_choice("--decimal", value, ["comma", "point"])?)
             }
             ("ignore", _) => {
-                self.weight.take_if(|weight| values.contains(weight));
+                self.weight
+                    .take_if(|weight| values.iter().any(|name| name.to_lowercase() == weight.to_lowercase()));
                 self.ignore = values.to_vec();
             }
             ("categorical", _) => self.categorical = values.to_vec(),

@@ -24,10 +24,10 @@ mod tests;
 pub(crate) mod typed;
 
 use super::collective::Group;
-use super::csv::is_missing_class;
+use super::csv::{TOTAL_ROW_LABELS, is_missing_class};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
-use super::multi_file::{FirstTable, Subheader};
+use super::multi_file::{FirstTable, Subheader, is_first_name};
 use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
 use super::spellings::{find_equivalent, is_in_scientific_notation};
@@ -36,7 +36,7 @@ use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema,
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
 pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
 pub(crate) use columns::RatingsEvidence;
-use columns::{ABSENT, ColumnPositions, ITEM, RATING, USER};
+use columns::{ABSENT, ColumnPositions, ITEM, RATING, ROLES, USER};
 pub(crate) use columns::{find_named_columns, is_user_name};
 use dunlin_error::{Error, Result};
 use dunlin_text::{
@@ -325,7 +325,7 @@ impl RatingsParser {
 
     #[inline(always)]
     fn may_be_header(&self, user: &[u8]) -> bool {
-        self.header.get(self.columns.by_role[USER]).is_some_and(|name| name == user)
+        self.header.get(self.columns.by_role[USER]).is_some_and(|name| is_first_name(user, name))
     }
 
     /// Parses a line that is blank, repeats the header, starts an item's block, contains quotes or is invalid.
@@ -351,7 +351,10 @@ impl RatingsParser {
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
         let (user, item, rating) =
             (field(USER), self.format.current_item.as_deref().unwrap_or(field(ITEM)), field(RATING));
-        if fields == self.header {
+        if let ([first, others @ ..], [name, names @ ..]) = (&fields[..], &self.header[..])
+            && is_first_name(first, name)
+            && others == names
+        {
             self.stats.repeated_headers += 1;
             return Ok(());
         }
@@ -509,6 +512,13 @@ fn id_warnings(role: &str, ids: &[String], rounded_id: Option<&String>) -> Vec<S
     let mut warnings = Vec::new();
     if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
         warnings.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
+    }
+    let is_rule = |id: &str| id.len() > 2 && id.bytes().all(|byte| byte == b'-');
+    let is_total = |id: &str| TOTAL_ROW_LABELS.iter().any(|total| id.eq_ignore_ascii_case(total));
+    if let Some(id) = ids.iter().find(|id| role == ROLES[USER] && (is_total(id) || is_rule(id))) {
+        warnings.push(format!(
+            "{id:?} is read as a {role}; remove its row if it is part of a report, and not data"
+        ));
     }
     if let Some([id, other]) =
         find_equivalent(ids.iter().map(|id| (0, id.as_str())), lookup::canonical).get(&0)

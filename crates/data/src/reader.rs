@@ -18,6 +18,7 @@ use super::{
 };
 use arrow_array::RecordBatch;
 use dunlin_error::{Error, Result};
+use dunlin_text::Separator;
 use std::collections::HashSet;
 use std::io::Read;
 use std::path::Path;
@@ -172,6 +173,16 @@ impl<'a> Reader<'a> {
     /// Returns the schema that resolves ambiguous numbers. A parent's does not, since a wrong guess would spoil the model.
     pub(crate) fn number_schema(self) -> Option<&'a Schema> {
         self.schema.filter(|_| self.parent.is_none())
+    }
+
+    /// Returns whether the parent's training data has decimal commas.
+    pub(crate) fn has_parent_with_commas(self) -> bool {
+        self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true))
+    }
+
+    /// Returns whether `1.400` may well mean 1400 in a table with this `separator`.
+    pub(crate) fn may_group_with_points(self, separator: Separator) -> bool {
+        separator == Separator::Byte(b';') || self.has_parent_with_commas()
     }
 
     pub(crate) fn parent_schema(self) -> Option<&'a Schema> {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 /// The number of values per column, among those that are not in their normal form, with which all others are compared.
 const MAX_CANDIDATES: usize = 4096;
+
 /// Returns whether `id` looks like `4.61169E+18`, as spreadsheets and pandas write a long integer after rounding it.
 pub(crate) fn is_in_scientific_notation(id: &str) -> bool {
     let may_be_integer = |value: f64| value.abs() >= 1.0;

@@ -12,6 +12,7 @@ use crate::collective::{Assignment, Indexer, Keys};
 use crate::dictionary::{Dictionary, Entries, VacantSlot};
 use crate::one_hot_names::OneHotNames;
 use crate::parse::ParseResult;
+use crate::spellings::is_in_scientific_notation;
 use crate::{Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
 use dunlin_text::is_missing;
@@ -127,12 +128,11 @@ impl Encoder {
         self.hashing.as_ref().map_or(&[], |hashing| &hashing.samples)
     }
 
-    /// Returns the distinct values with their columns, or a sample of them if they are hashed.
-    pub(super) fn values(&self) -> impl Iterator<Item = (usize, &str)> {
-        let samples = self.samples().iter().enumerate();
-        let sampled =
-            samples.flat_map(|(column, sample)| sample.iter().map(move |(_, value)| (column, value)));
-        self.dictionary.entries().iter().chain(sampled)
+    /// Returns values that may be rounded integers, with their columns. They include the first one of each column.
+    pub(super) fn rounded_values(&self) -> impl Iterator<Item = (usize, &str)> {
+        let hashed = self.hashing.iter().flat_map(|hashing| &hashing.rounded);
+        let known = self.dictionary.entries().iter().filter(|(_, value)| is_in_scientific_notation(value));
+        known.chain(hashed.map(|(column, value)| (*column, value.as_str())))
     }
 
     /// Implements [`Encoder::encode`] for a `value` that is not in the dictionary and belongs in `slot`.

@@ -30,6 +30,9 @@ const CONCLUSIVE_UNSEEN_VALUES: usize = 8;
 /// is this common would almost certainly have been sampled in training.
 const CONCLUSIVE_UNFAMILIAR_VALUES: usize = 8;
 
+/// With more patterns than this in the training data, many rare ones were probably not sampled.
+const MAX_COMPLETE_PATTERNS: usize = 8;
+
 /// What the schema stores about the values of a hashed column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ColumnSummary {
@@ -180,7 +183,8 @@ impl HashedColumn<'_> {
             (0, 1..) if unseen >= CONCLUSIVE_UNSEEN_VALUES.min(answers.len().div_ceil(2)) => true,
             _ => {
                 2 * unfamiliar.len() > self.first_values.len()
-                    || sampled.len() >= CONCLUSIVE_UNFAMILIAR_VALUES
+                    || (sampled.len() >= CONCLUSIVE_UNFAMILIAR_VALUES
+                        && training.patterns.len() <= MAX_COMPLETE_PATTERNS)
             }
         };
         let example = unfamiliar.first().or(sampled.first()).or(self.first_values.first());
@@ -272,6 +276,17 @@ mod tests {
     }
 
     #[test]
+    fn a_long_tail_of_patterns_is_not_reported() {
+        const PAGE: Spelling = |index| match index % 100 {
+            99 => {
+                format!("{:b}", index / 100).chars().map(|bit| if bit == '0' { "a/" } else { "b-" }).collect()
+            }
+            _ => "home".into(),
+        };
+        assert_eq!(warnings(PAGE, PAGE, 5000..15_000), [""; 0]);
+    }
+
+    #[test]
     fn two_spellings_of_midnight_are_reported() {
         let options = options();
         let hours = |midnight| {
@@ -310,6 +325,8 @@ mod tests {
                 |other| read(Reader::new(&options), ["4611686018427387905", other]).notes.warnings();
             assert!(matches!(&warnings("4.61169E+18")[..], [text] if text.contains("may have been rounded")));
             assert_eq!(warnings("1.5e-05"), [""; 0]);
+            let one_of_many = (0..5000).map(|index| index.to_string()).chain(["4.6E+18".into()]);
+            assert!(read(Reader::new(&options), one_of_many).notes.warnings().concat().contains("rounded"));
         }
     }
 

@@ -4,6 +4,7 @@
 use super::columns::Plan;
 use super::vocabulary::{canonical, is_boolean, normalize};
 use crate::Reader;
+use crate::spellings::is_in_scientific_notation;
 use dunlin_text::is_missing_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +19,8 @@ pub(super) struct Hashing {
     seeds: Vec<u64>,
     /// The values of each column that have been hashed.
     pub(super) samples: Vec<ValueSample>,
+    /// The first value of each column that may be a rounded integer.
+    pub(super) rounded: BTreeMap<usize, String>,
     mask: u64,
     first_feature: u32,
     /// False for earlier models, which hash the [`canonical`] spelling.
@@ -44,6 +47,7 @@ impl Hashing {
         Some(Hashing {
             seeds: categories.map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect(),
             samples: vec![ValueSample::default(); plan.names.categories.len()],
+            rounded: BTreeMap::new(),
             mask: count as u64 - 1,
             first_feature: plan.numeric_count as u32,
             normalizes: !reader.options.has_legacy_hashing(),
@@ -52,6 +56,9 @@ impl Hashing {
 
     /// Returns the feature of a `value` that is not missing.
     pub(super) fn feature(&mut self, column: usize, value: &str) -> u32 {
+        if is_in_scientific_notation(value) {
+            self.rounded.entry(column).or_insert_with(|| value.into());
+        }
         let spelling = if self.normalizes { normalize(value) } else { canonical(value) };
         self.hash(column, spelling.as_bytes())
     }

@@ -4,7 +4,9 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
-use crate::multi_file::{FirstTable, Subheader, include_leading_rows, read_subheader};
+use crate::multi_file::{
+    FirstTable, Subheader, include_leading_rows, is_first_name, read_subheader, without_repeated_header,
+};
 use crate::reader::Reader;
 use dunlin_error::Result;
 use dunlin_text::{
@@ -49,8 +51,10 @@ impl Layout {
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
         let known_dialect = with_training_header(head, reader);
-        let first_decimals =
-            known_dialect.as_ref().and_then(|_| sniff(head, &hints).ok()).map(|found| found.decimals);
+        // If the first file has ambiguous commas itself, those of later files are no sign of another format.
+        let first_decimals = known_dialect
+            .as_ref()
+            .map(|_| sniff(head, &hints).map_or(Decimals::Point, |found| found.decimals));
         let mut dialect = match known_dialect {
             Some(dialect) if reader.schema.is_some_and(|schema| schema.has_subheader) => {
                 sniff_with_schema(head, hints, reader)
@@ -61,6 +65,9 @@ impl Layout {
             Some(dialect) => dialect,
             None => correct_for_text(sniff_with_schema(head, hints, reader)?, head, reader),
         };
+        let retried =
+            without_repeated_header(head, &dialect, reader).and_then(|head| sniff(&head, &hints).ok());
+        dialect = retried.filter(|retried| !retried.names.is_empty()).unwrap_or(dialect);
         include_leading_rows(head, &mut dialect, reader);
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
             Decimals::Comma
@@ -88,7 +95,7 @@ impl Layout {
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
         let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.rules == Rules::Text)?);
-        if names.len() > 1 && first == names[0].as_bytes() {
+        if names.len() > 1 && is_first_name(first, names[0].as_bytes()) {
             let is_text = |name: &String| parse_number(name, Decimals::Plain).is_none();
             let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
             return is_header.then_some(ExtraLine::Header);

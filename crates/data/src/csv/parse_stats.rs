@@ -1,6 +1,7 @@
 //! Counts of the rows and values that parsing has skipped or changed, and the warnings about them.
 
 use super::columns::{Plan, Role};
+use super::numbers::DecimalEvidence;
 use crate::Missing;
 use crate::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The words that start a row of totals.
-pub(super) const TOTAL_ROW_LABELS: [&str; 9] =
+pub(crate) const TOTAL_ROW_LABELS: [&str; 9] =
     ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
 /// The number of skipped values per column that a warning quotes.
 const MAX_EXAMPLES: usize = 5;
@@ -31,14 +32,24 @@ pub(super) struct ParseStats {
     pub(super) missing_markers: BTreeMap<usize, SkippedValues>,
     /// A category that may be a rounded integer, by the index of its categorical column.
     pub(super) rounded_categories: BTreeMap<usize, String>,
+    /// The evidence of numbers with a point, if the plan has no decimal mark.
+    pub(super) late_decimals: DecimalEvidence,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.
     pub(super) footnotes: u64,
     pub(super) trailing_empty_rows: u64,
     /// The number of rows that start with one of [`TOTAL_ROW_LABELS`].
     pub(super) totals_row_count: u64,
-    /// For each file whose last row starts with one of them, the index of that word.
-    pub(super) final_totals: Vec<usize>,
+    pub(super) endings: Vec<Ending>,
+}
+
+/// The end of a file, or the last row of a split or a file. The last split of a file may have no rows.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Ending {
+    Row,
+    /// A row that starts with the word at this index of [`TOTAL_ROW_LABELS`].
+    Totals(usize),
+    File,
 }
 
 impl ParseStats {
@@ -57,11 +68,12 @@ impl ParseStats {
         merge_skipped(&mut self.missing_markers, next.missing_markers);
         self.rounded_categories =
             next.rounded_categories.into_iter().chain(self.rounded_categories).collect();
+        self.late_decimals.merge(&next.late_decimals);
         self.repeated_headers += next.repeated_headers;
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
         self.totals_row_count += next.totals_row_count;
-        self.final_totals.extend(next.final_totals);
+        self.endings.extend(next.endings);
         self
     }
 
@@ -107,6 +119,7 @@ impl ParseStats {
         for (position, values) in &self.missing_markers {
             warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
         }
+        warnings.extend(self.late_decimals.thousands_warning());
         for (index, value) in &self.rounded_categories {
             warnings.push(format!(
                 "column {:?}: categories such as {value} are floating-point numbers that may have been rounded, which \
@@ -122,8 +135,11 @@ impl ParseStats {
                 .push(format!("skipped {} of text below the table", count_with_noun(self.footnotes, "line")));
         }
         // If other rows start with such a word too, it is an ordinary value.
-        let files = self.final_totals.len() as u64;
-        let total = self.final_totals.first().and_then(|index| TOTAL_ROW_LABELS.get(*index));
+        let mut final_totals = self.endings.windows(2).filter_map(|pair| match pair {
+            [Ending::Totals(index), Ending::File] => TOTAL_ROW_LABELS.get(*index),
+            _ => None,
+        });
+        let (files, total) = (final_totals.clone().count() as u64, final_totals.next());
         if let Some(total) = total.filter(|_| files == self.totals_row_count) {
             let files = if files == 1 { "a file".into() } else { count_with_noun(files, "file") };
             warnings.push(format!(

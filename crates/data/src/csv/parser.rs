@@ -7,14 +7,13 @@ use super::columns::{Plan, Role};
 use super::labels::{LabelSet, is_missing_class, parse_weight};
 use super::layout::{ExtraLine, Layout};
 use super::numbers::{self, FormattedNumber};
-use super::parse_stats::{ParseStats, TOTAL_ROW_LABELS};
+use super::parse_stats::{Ending, ParseStats, TOTAL_ROW_LABELS};
 use crate::bag_of_words::{TextSchema, WordCounter};
 use crate::messages::{count_with_noun, excerpt};
 use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
 use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
-use crate::spellings::is_in_scientific_notation;
 use crate::{Missing, UNKNOWN};
 use dunlin_text::{Decimals, is_missing};
 use std::ops::Range;
@@ -74,6 +73,8 @@ pub(super) struct RowParser<'a> {
     plan: &'a Plan,
     decimals: Decimals,
     has_header: bool,
+    /// Whether the first rows have left the decimal mark open, and a later point may group thousands.
+    watches_points: bool,
     missing: Missing,
     is_regression: bool,
     pub(super) reader: Reader<'a>,
@@ -104,8 +105,8 @@ pub(super) struct RowParser<'a> {
     pending_empty_rows: Option<(u64, u64)>,
     /// The first line and the count of the footnotes. No row of data may follow them in the same file.
     footnotes: Option<(u64, u64)>,
-    /// The index in [`TOTAL_ROW_LABELS`] of the word that the latest row starts with.
-    totals_label: Option<usize>,
+    /// The latest row of the current file.
+    last_row: Option<Ending>,
     stats: ParseStats,
     precision: Option<PrecisionCheck>,
     pub(super) bad_value: Option<BadValue>,
@@ -130,6 +131,8 @@ impl<'a> RowParser<'a> {
         RowParser {
             decimals: plan.decimals(),
             has_header: !layout.dialect.names.is_empty(),
+            watches_points: plan.decimal_comma.is_none()
+                && reader.may_group_with_points(layout.dialect.separator),
             missing: options.missing,
             is_regression: options.is_regression(),
             reader,
@@ -149,7 +152,7 @@ impl<'a> RowParser<'a> {
             lines: 0,
             pending_empty_rows: None,
             footnotes: None,
-            totals_label: None,
+            last_row: None,
             stats: ParseStats::default(),
             precision,
             bad_value: None,
@@ -172,11 +175,12 @@ impl<'a> RowParser<'a> {
     /// Counts the footnotes and the row of totals with which a file has ended.
     pub(super) fn end_file(&mut self) {
         self.stats.footnotes += self.footnotes.take().map_or(0, |(_, count)| count);
-        self.stats.final_totals.extend(self.totals_label.take());
+        self.stats.endings.extend(self.last_row.take().into_iter().chain([Ending::File]));
     }
 
-    /// Rejects footnotes at the end of a split whose file continues.
+    /// Ends a split whose file continues, and rejects footnotes there.
     pub(super) fn end_within_file(&mut self) -> ParseResult<()> {
+        self.stats.endings.extend(self.last_row.take());
         self.footnotes.map_or(Ok(()), |(line, _)| Err(self.misplaced_footnote(line)))
     }
 
@@ -200,6 +204,9 @@ impl<'a> RowParser<'a> {
                         return Err(self.misplaced_footnote(line));
                     }
                     self.record_first_value(first);
+                    if self.watches_points {
+                        self.record_points(fields.clone());
+                    }
                 }
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
@@ -215,11 +222,21 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
+    /// Records what the numbers with a point among the `fields` of a row show about the decimal mark.
+    fn record_points<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]>) {
+        for (field, role) in fields.zip(&self.plan.roles) {
+            if field.contains(&b'.') && matches!(role, Role::Number(_) | Role::Label | Role::Weight) {
+                self.stats.late_decimals.add(&String::from_utf8_lossy(field));
+            }
+        }
+        self.watches_points = !self.stats.late_decimals.point;
+    }
+
     /// Records whether the `first` value of a row marks it as a row of totals.
     fn record_first_value(&mut self, first: &[u8]) {
-        self.totals_label =
-            TOTAL_ROW_LABELS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
-        self.stats.totals_row_count += u64::from(self.totals_label.is_some());
+        let label = TOTAL_ROW_LABELS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
+        self.stats.totals_row_count += u64::from(label.is_some());
+        self.last_row = Some(label.map_or(Ending::Row, Ending::Totals));
     }
 
     /// Returns the error for a `line` that looked like a footnote but is followed by rows of data.
@@ -410,8 +427,7 @@ impl<'a> RowParser<'a> {
     pub(super) fn finish(mut self) -> ParsedSplit {
         self.stats.rows = self.rows.len() as u64;
         self.stats.labels = self.labels.list;
-        for (column, value) in self.categories.values().filter(|(_, value)| is_in_scientific_notation(value))
-        {
+        for (column, value) in self.categories.rounded_values() {
             self.stats.rounded_categories.entry(column).or_insert_with(|| value.into());
         }
         ParsedSplit {

@@ -418,7 +418,7 @@ fn weight_column_sets_sample_weights() {
         parse(test.as_bytes(), &ReadOptions { weight: None, ..options.clone() }, Some(&data)).unwrap();
     assert_eq!((test.blocks[0].weights(), notes.dropped_entries), (&[0.0f32, 3.0][..], 0));
     let mut ignoring = options.clone();
-    ignoring.set("ignore", &["w".into()]).unwrap();
+    ignoring.set("ignore", &["W".into()]).unwrap();
     let (unweighted, notes) = parse(table.replace(",c", ",a").as_bytes(), &ignoring, Some(&data)).unwrap();
     assert!(unweighted.blocks[0].weights().is_empty() && notes.warnings().is_empty());
     ignoring.set("ignore", &["height".into()]).unwrap();

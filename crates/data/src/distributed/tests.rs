@@ -547,6 +547,17 @@ fn errors_name_the_same_file_and_line_as_the_serial_reader() {
 }
 
 #[test]
+fn a_total_is_reported_if_later_splits_of_its_file_have_only_padding() {
+    let rows = "north,1,0\nsouth,2,1\n".repeat(10_000);
+    let table = format!("region,x,label\n{rows}Total,3,1\n{}", ",,\n".repeat(100_000));
+    let files = ["train.csv", "test.csv"].map(|name| (name.to_string(), table.clone()));
+    let options = options(&mut stream(0, "totals", &[]), Kind::Labelled);
+    let case = Case::new(&files, ReadOptions { ignore: vec!["region".into()], ..options });
+    assert!(case.serial().unwrap().2.concat().contains("starts with \"total\""));
+    (0..3).for_each(|cluster| case.assert_matches_serial(cluster));
+}
+
+#[test]
 fn empty_parts_are_skipped_and_other_columns_are_rejected() {
     let part = |name: &str, text: &str| (name.to_string(), text.to_string());
     let mut files = vec![

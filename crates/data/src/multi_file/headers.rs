@@ -10,6 +10,10 @@ use dunlin_text::{
 };
 use std::collections::BTreeMap;
 
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+/// A first row that recurs more often than this is data.
+const MIN_ROWS_PER_HEADER: usize = 8;
+
 /// The header cells below each column's name, such as its unit.
 pub(crate) type Subheader = BTreeMap<String, String>;
 
@@ -180,6 +184,33 @@ fn decimal_mark_warning(file: &str, head: &str, dialect: &Dialect, first: &First
         field.replace(mark, ""),
         first.name
     ))
+}
+
+/// Returns whether the first `field` of a row is the first `name` of the header. In concatenated files, it may follow a byte
+/// order mark, which also hides its quotes.
+#[inline]
+pub(crate) fn is_first_name(field: &[u8], name: &[u8]) -> bool {
+    match field.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
+        Some([b'"', unquoted @ .., b'"'] | unquoted) => unquoted == name,
+        None => field == name,
+    }
+}
+
+/// Returns `head` without the copies of its first row, if `dialect` has no header and there are a few of them. The
+/// copies in concatenated files make a header look like data.
+pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Reader) -> Option<String> {
+    let is_decided = !dialect.names.is_empty()
+        || reader.options.header.is_some()
+        || reader.schema.is_some_and(|schema| schema.header == Some(false));
+    if is_decided || reader.legacy_rules || dialect.width < 2 {
+        return None;
+    }
+    let lines: Vec<&str> = head.lines().collect();
+    let (start, rest) = lines.split_at_checked(dialect.first_line)?;
+    let (copies, others): (Vec<&str>, Vec<&str>) =
+        rest.iter().partition(|line| start.last() == Some(&line.trim_start_matches(BYTE_ORDER_MARK)));
+    (!copies.is_empty() && copies.len() * MIN_ROWS_PER_HEADER <= others.len())
+        .then(|| [start, &others].concat().join("\n") + "\n")
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.

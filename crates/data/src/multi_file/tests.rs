@@ -1,7 +1,9 @@
 //! Tests of multi-file datasets.
 
 use crate::testing::{TestDir, assert_rejected, one_block};
-use crate::{Data, Format, Missing, Notes, ReadOptions, Reader, Scratch, read_to_disk, read_with_notes};
+use crate::{
+    Data, Format, Kind, Missing, Notes, ReadOptions, Reader, Scratch, read_to_disk, read_with_notes,
+};
 use dunlin_error::Result;
 
 fn read(directory: &TestDir, pattern: &str) -> Result<(Data, Notes)> {
@@ -172,6 +174,78 @@ fn each_file_may_end_in_totals_and_footnotes() {
     assert!(warnings(total, total).contains("the last row of 2 files"));
     assert_eq!(warnings(&total.repeat(2), ""), "");
     assert_eq!(warnings(footnote, footnote), "skipped 2 lines of text below the table");
+}
+
+#[test]
+fn concatenated_files_keep_their_header() {
+    let batch = |header: &str, row: fn(usize) -> String| {
+        (0..50).fold(format!("{header}\n"), |text, index| text + &row(index) + "\n")
+    };
+    let table = |header| {
+        batch(header, |index| format!("{},{}", ["no", "yes"][index % 2], ["a", "b", "c"][index % 3]))
+    };
+    let clicks = |header| batch(header, |index| format!("i{},u{}", index % 7, index % 20));
+    let labeled = ReadOptions { categorical: vec!["size".into()], kind: Some(Kind::Labelled), ..one_block() };
+    let implicit = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
+    let read = |text: String, options: &ReadOptions| {
+        let directory = TestDir::with_files(&[("all.csv", &text.repeat(3))]);
+        let (data, notes) = read_with_notes(&directory.path("all.csv"), options, None).unwrap();
+        assert_eq!(notes.warnings(), ["skipped 2 repeated headers"]);
+        data.names
+    };
+    for header in ["label,size", "\u{feff}label,size", "\u{feff}\"label\",\"size\""] {
+        assert_eq!(read(table(header), &labeled).classes, ["no", "yes"]);
+    }
+    for header in ["item,user", "\u{feff}item,user"] {
+        let names = read(clicks(header), &implicit);
+        assert_eq!((names.rows.len(), names.columns.len()), (20, 7));
+    }
+}
+
+#[test]
+fn points_that_may_group_thousands_are_reported_in_later_rows_and_after_a_parent_with_commas() {
+    let table = |separator: char, last: &str| {
+        format!("km;label\n{}{last};1\n", "7;0\n".repeat(500)).replace(';', &separator.to_string())
+    };
+    let directory = TestDir::with_files(&[
+        ("late.csv", &table(';', "1.400")),
+        ("clear.csv", &table(';', "1.400;0\n1.5")),
+        ("late.tsv", &table('\t', "1.400")),
+        ("early.tsv", "km\tlabel\n1.400\t0\n900\t1\n"),
+    ]);
+    let (options, commas) = (one_block(), ReadOptions { decimal_comma: Some(true), ..one_block() });
+    let parent = Reader::new(&commas).read(&directory.path("early.tsv")).unwrap();
+    let (plain, child) =
+        (Reader::new(&options), Reader::new(&options).with_parent(&parent.data.names, &parent.schema));
+    let warns = |reader: Reader, name| {
+        reader
+            .read(&directory.path(name))
+            .map(|loaded| loaded.notes.warnings().concat().contains("if it means 1400"))
+    };
+    assert!(warns(plain, "late.csv").unwrap() && warns(child, "late.tsv").unwrap());
+    assert!(!warns(plain, "clear.csv").unwrap() && !warns(plain, "late.tsv").unwrap());
+    assert!(warns(child, "early.tsv").unwrap_err().to_string().contains("1400 with --decimal comma"));
+}
+
+#[test]
+fn parts_with_the_same_ambiguous_commas_give_no_warning() {
+    let part = "kg;label\n51,494;0\n2,250;1\n";
+    let directory = TestDir::with_files(&[("0.csv", part), ("1.csv", part)]);
+    let (options, commas) = (one_block(), ReadOptions { decimal_comma: Some(true), ..one_block() });
+    let training = Reader::new(&commas).read(&directory.path("")).unwrap();
+    let test =
+        Reader::new(&options).for_evaluation(&training.data, &training.schema).read(&directory.path(""));
+    assert_eq!(test.unwrap().notes.warnings(), [""; 0]);
+}
+
+#[test]
+fn report_rows_among_ratings_are_reported() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
+    for row in ["Total,All", "----,----"] {
+        let directory = TestDir::with_files(&[("0.csv", &format!("user,item\nann,tea\nbob,jam\n{row}\n"))]);
+        let (_, notes) = read_with_notes(&directory.path("0.csv"), &options, None).unwrap();
+        assert!(notes.warnings().concat().contains("is read as a user"), "{row}");
+    }
 }
 
 #[test]

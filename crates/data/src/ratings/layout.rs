@@ -11,10 +11,10 @@ use crate::collective::Group;
 use crate::column_lookup::by_name_or_position;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
-use crate::multi_file::include_leading_rows;
+use crate::multi_file::{include_leading_rows, without_repeated_header};
 use crate::reader::{Purpose, Reader};
 use dunlin_error::{Error, Result};
-use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
+use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, rows, sniff};
 
 /// The number of rows that the layout is inferred from.
 const SAMPLE_ROWS: usize = 200;
@@ -42,6 +42,10 @@ impl Layout {
             dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         }
         let mut dialect = dialect.map_err(|ambiguity| input.file_error(ambiguity))?;
+        if let Some(head) = without_repeated_header(head, &dialect, reader) {
+            let retried = detect_dialect(&head, hints, (reader, group), training_schema)?;
+            dialect = retried.ok().filter(|retried| !retried.names.is_empty()).unwrap_or(dialect);
+        }
         include_leading_rows(head, &mut dialect, reader);
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
@@ -81,7 +85,7 @@ impl Layout {
             .iter()
             .filter_map(|row| row.fields.get(columns.by_role[RATING]))
             .for_each(|field| evidence.add(field));
-        if dialect.separator == Separator::Byte(b';')
+        if reader.may_group_with_points(dialect.separator)
             && dialect.decimals == Decimals::Plain
             && training_decimals.is_none()
         {

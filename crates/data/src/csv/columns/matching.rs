@@ -82,8 +82,8 @@ impl Columns<'_> {
                 || weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name))),
             );
         let is_ignored =
-            |position| options.ignore.iter().any(|name| self.find_by_name(name) == Some(position));
-        let is_unweighted = options.weight.is_none() && weight.is_some_and(is_ignored);
+            options.ignore.iter().any(|name| self.names_training_column(name, names.weight.as_ref()));
+        let is_unweighted = is_ignored && options.weight.is_none();
         if let Some(position) =
             weight.filter(|position| plan.roles[*position] == Role::Skip && !is_unweighted)
         {
@@ -137,6 +137,11 @@ impl Columns<'_> {
                 .iter_mut()
                 .filter(|role| matches!(role, Role::Label | Role::Weight))
                 .for_each(|role| *role = Role::Skip);
+        } else if let Some(name) = &options.weight
+            && is_ignored
+            && self.names_training_column(name, names.weight.as_ref())
+        {
+            plan.remarks.push(format!("the rows keep their weights; to remove those, pass --ignore {name}"));
         } else if let Some(name) = &names.weight
             && plan.unknown_columns > 0
             && !is_unweighted
@@ -171,11 +176,7 @@ impl Columns<'_> {
         let uses_column = self.reader.purpose != Purpose::Prediction && !self.reader.reads_documents();
         let has_names = !self.dialect.names.is_empty() && !training_columns.is_empty();
         let Some(name) = requested.filter(|_| uses_column && has_names) else { return Ok(None) };
-        let at_position = name.parse().ok().and_then(|position: usize| training_columns.get(position));
-        let is_inherited = |column: &String| {
-            column.to_lowercase() == name.trim().to_lowercase() || Some(column) == at_position
-        };
-        if in_training.is_some_and(is_inherited) {
+        if self.names_training_column(name, in_training) {
             return Ok(None);
         }
         let position = self.require(option, name)?;
@@ -186,6 +187,15 @@ impl Columns<'_> {
                 self.location
             ))),
         }
+    }
+
+    /// Returns whether an option's value is the `name` or the position of a `column` of the training data.
+    fn names_training_column(&self, name: &str, column: Option<&String>) -> bool {
+        let training_columns = self.reader.schema.map_or(&[][..], |schema| &schema.columns);
+        let at_position = name.parse().ok().and_then(|position: usize| training_columns.get(position));
+        column.is_some_and(|column| {
+            column.to_lowercase() == name.trim().to_lowercase() || Some(column) == at_position
+        })
     }
 
     /// Applies the number formats of the training data to `plan`, and counts the columns that the training
