@@ -31,7 +31,7 @@ mod words;
 
 use super::collective::Group;
 use super::input::Input;
-use super::multi_file::subheader_warning;
+use super::multi_file::{read_head, subheader_warning};
 use super::precision::PrecisionCheck;
 use super::reader::{LoadedData, Reader};
 use super::splits::{Boundary, ParseAttempt, Splits};
@@ -68,7 +68,7 @@ pub(crate) fn matches_format(lines: &[&[u8]]) -> bool {
 /// Returns [`Error::Data`] with the file and line if the table is invalid, and [`Error::Usage`] if an option
 /// names an unknown column.
 pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
-    let (head, file) = (splits.head.first_lines()?, splits.first_file().to_string());
+    let (head, file) = (read_head(&mut splits.head, reader.legacy_rules)?, splits.first_file().to_string());
     let layout = match Layout::detect(&head, reader) {
         Ok(layout) => layout,
         Err(ambiguity) => return Err(ambiguous_header_error(&ambiguity, splits, reader)),
@@ -205,6 +205,7 @@ fn parse(
         input.for_each_row_line(|line, raw_line| {
             report_progress();
             parser.next_line();
+            let line = layout.unmarked(line);
             match separator {
                 _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,
                 Separator::Byte(byte) if !splitter.is_open() && memchr::memchr(b'"', line).is_none() => {
@@ -217,7 +218,7 @@ fn parse(
                 _ => {}
             }
             if let Some(ids) = &mut ids {
-                ids.add_line(raw_line, parser.row_count())?;
+                ids.add_line(layout.unmarked(raw_line), parser.row_count())?;
             }
             Ok(splitter.is_open())
         })?;

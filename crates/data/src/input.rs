@@ -28,6 +28,7 @@ const READ_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: usize = 256 << 20;
 /// The number of bytes used to detect a table's layout, unless they contain too few lines.
 const SNIFF_BYTES: usize = 64 << 10;
+pub(crate) const BYTE_ORDER_MARK: &str = "\u{feff}";
 /// Bytes read between two checks of the memory usage.
 const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
 /// The memory that dialect detection needs for each field, in bytes: a `String` for each of two candidate

@@ -27,7 +27,7 @@ use super::collective::Group;
 use super::csv::{TOTAL_ROW_LABELS, is_missing_class};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
-use super::multi_file::{FirstTable, Subheader, is_first_name};
+use super::multi_file::{FirstTable, Subheader, read_head, without_byte_order_mark};
 use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
 use super::spellings::{find_equivalent, is_in_scientific_notation};
@@ -325,7 +325,7 @@ impl RatingsParser {
 
     #[inline(always)]
     fn may_be_header(&self, user: &[u8]) -> bool {
-        self.header.get(self.columns.by_role[USER]).is_some_and(|name| is_first_name(user, name))
+        self.header.get(self.columns.by_role[USER]).is_some_and(|name| name == user)
     }
 
     /// Parses a line that is blank, repeats the header, starts an item's block, contains quotes or is invalid.
@@ -351,10 +351,7 @@ impl RatingsParser {
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
         let (user, item, rating) =
             (field(USER), self.format.current_item.as_deref().unwrap_or(field(ITEM)), field(RATING));
-        if let ([first, others @ ..], [name, names @ ..]) = (&fields[..], &self.header[..])
-            && is_first_name(first, name)
-            && others == names
-        {
+        if fields == self.header {
             self.stats.repeated_headers += 1;
             return Ok(());
         }
@@ -437,7 +434,7 @@ fn parse_item_line(line: &[u8]) -> Option<&[u8]> {
 /// names an unknown column.
 pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     check_missing(reader.options)?;
-    let (head, group) = (splits.head.first_lines()?, splits.group());
+    let (head, group) = (read_head(&mut splits.head, reader.legacy_rules)?, splits.group());
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
     let layout = (!is_netflix).then(|| Layout::detect(&splits.head, &head, reader, group)).transpose()?;
     splits.divide(
@@ -564,8 +561,9 @@ fn parse_split(
         let mut lines_since_empty_row = 0;
         let parsed = input.for_each_row_line(|line, raw_line| {
             report_progress();
-            parser.parse_line(line)?;
+            parser.parse_line(without_byte_order_mark(line, reader.legacy_rules))?;
             if let Some(ids) = &mut ids {
+                let raw_line = without_byte_order_mark(raw_line, reader.legacy_rules);
                 ids.add_line(raw_line, parser.builder.len() + parser.stats.dropped_rows.len())?;
             }
             lines_since_empty_row += u64::from(parser.pending_empty_rows > 0);

@@ -5,7 +5,8 @@ use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
 use crate::multi_file::{
-    FirstTable, Subheader, include_leading_rows, is_first_name, read_subheader, without_repeated_header,
+    FirstTable, Subheader, include_leading_rows, read_subheader, without_byte_order_mark,
+    without_repeated_header,
 };
 use crate::reader::Reader;
 use dunlin_error::Result;
@@ -92,10 +93,16 @@ impl Layout {
         }
     }
 
+    /// Returns a `line` of the table without a byte order mark.
+    #[inline(always)]
+    pub(super) fn unmarked<'l>(&self, line: &'l [u8]) -> &'l [u8] {
+        without_byte_order_mark(line, self.rules == Rules::LegacyText)
+    }
+
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
         let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.rules == Rules::Text)?);
-        if names.len() > 1 && is_first_name(first, names[0].as_bytes()) {
+        if names.len() > 1 && first == names[0].as_bytes() {
             let is_text = |name: &String| parse_number(name, Decimals::Plain).is_none();
             let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
             return is_header.then_some(ExtraLine::Header);

@@ -290,7 +290,7 @@ impl ScanState {
         let mut splitter = FieldSplitter::new(layout.dialect.separator);
         while self.remaining_rows > 0 {
             report_progress();
-            match input.next_line().map(|line| line.map(|line| splitter.add(line))) {
+            match input.next_line().map(|line| line.map(|line| splitter.add(layout.unmarked(line)))) {
                 Ok(Some(Ok(false))) => continue,
                 Ok(Some(Ok(true))) => {}
                 Ok(None) if !splitter.is_open() => return ControlFlow::Continue(()),

@@ -1,7 +1,7 @@
 //! Finds the first row in each file of a table. A later file may or may not repeat the header.
 
 use crate::container::is_columnar;
-use crate::input::Input;
+use crate::input::{BYTE_ORDER_MARK, Input};
 use crate::messages::count_with_noun;
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
@@ -10,7 +10,6 @@ use dunlin_text::{
 };
 use std::collections::BTreeMap;
 
-const BYTE_ORDER_MARK: &str = "\u{feff}";
 /// A first row that recurs more often than this is data.
 const MIN_ROWS_PER_HEADER: usize = 8;
 
@@ -64,7 +63,7 @@ impl FirstTable {
 /// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
 pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<String>> {
     let FirstTable { name: file, dialect: first, .. } = table;
-    let head = next.first_lines()?;
+    let head = read_head(next, table.legacy_rules)?;
     if head.trim().is_empty() {
         return Ok(Vec::new());
     }
@@ -186,14 +185,16 @@ fn decimal_mark_warning(file: &str, head: &str, dialect: &Dialect, first: &First
     ))
 }
 
-/// Returns whether the first `field` of a row is the first `name` of the header. In concatenated files, it may follow a byte
-/// order mark, which also hides its quotes.
-#[inline]
-pub(crate) fn is_first_name(field: &[u8], name: &[u8]) -> bool {
-    match field.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
-        Some([b'"', unquoted @ .., b'"'] | unquoted) => unquoted == name,
-        None => field == name,
-    }
+/// Returns the first lines of a table, as [`without_byte_order_mark`] gives them.
+pub(crate) fn read_head(input: &mut Input, legacy_rules: bool) -> Result<String> {
+    let head = input.first_lines()?;
+    Ok(if legacy_rules { head } else { head.replace(&format!("\n{BYTE_ORDER_MARK}"), "\n") })
+}
+
+/// Removes the byte order mark that a `line` has if it was the first of a concatenated file.
+#[inline(always)]
+pub(crate) fn without_byte_order_mark(line: &[u8], legacy_rules: bool) -> &[u8] {
+    line.strip_prefix(BYTE_ORDER_MARK.as_bytes()).filter(|_| !legacy_rules).unwrap_or(line)
 }
 
 /// Returns `head` without the copies of its first row, if `dialect` has no header and there are a few of them. The
@@ -207,8 +208,7 @@ pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Rea
     }
     let lines: Vec<&str> = head.lines().collect();
     let (start, rest) = lines.split_at_checked(dialect.first_line)?;
-    let (copies, others): (Vec<&str>, Vec<&str>) =
-        rest.iter().partition(|line| start.last() == Some(&line.trim_start_matches(BYTE_ORDER_MARK)));
+    let (copies, others): (Vec<&str>, Vec<&str>) = rest.iter().partition(|line| start.last() == Some(line));
     (!copies.is_empty() && copies.len() * MIN_ROWS_PER_HEADER <= others.len())
         .then(|| [start, &others].concat().join("\n") + "\n")
 }

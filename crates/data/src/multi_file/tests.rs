@@ -203,6 +203,18 @@ fn concatenated_files_keep_their_header() {
 }
 
 #[test]
+fn a_byte_order_mark_between_files_without_a_header_is_not_part_of_a_value() {
+    let directory = TestDir::with_files(&[("all.csv", &"\u{feff}ann,1,5\nbob,2,3\nann,2,3\n".repeat(2))]);
+    let read = |kind, categorical: &[&str]| {
+        let categorical = categorical.iter().map(|name| name.to_string()).collect();
+        let options = ReadOptions { kind: Some(kind), categorical, ..one_block() };
+        read_with_notes(&directory.path("all.csv"), &options, None).unwrap().0
+    };
+    assert_eq!(read(Kind::Ratings, &[]).names.rows, ["ann", "bob"]);
+    assert_eq!(read(Kind::Labelled, &["0"]).names.categories[0].words.len(), 2);
+}
+
+#[test]
 fn points_that_may_group_thousands_are_reported_in_later_rows_and_after_a_parent_with_commas() {
     let table = |separator: char, last: &str| {
         format!("km;label\n{}{last};1\n", "7;0\n".repeat(500)).replace(';', &separator.to_string())

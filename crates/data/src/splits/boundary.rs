@@ -1,7 +1,7 @@
 //! The search for a position in a file at which a split can start.
 
 use super::file_set::File;
-use crate::input::Input;
+use crate::input::{BYTE_ORDER_MARK, Input};
 use crate::parse::{parse_integer, tokens};
 use crate::storage;
 use dunlin_error::{Error, Result};
@@ -12,7 +12,6 @@ use std::io::{BufRead, BufReader, Read};
 const WINDOW_BYTES: u64 = 64 << 10;
 /// The number of well-formed rows that must follow a line for it to count as the start of a row.
 const CONFIRMING_ROWS: usize = 16;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The positions at which a format can be divided.
 #[derive(Clone, Copy)]
@@ -64,9 +63,10 @@ impl Boundary {
     /// Returns the position of the most plausible start of a row in `window`, which starts at a line.
     fn find_row(self, window: &[u8]) -> Option<usize> {
         // The decoder would remove a byte order mark at the start of a split.
-        let mut candidates = std::iter::once(0)
-            .chain(memchr::memchr_iter(b'\n', window).map(|end| end + 1))
-            .filter(|start| *start < window.len() && !window[*start..].starts_with(BYTE_ORDER_MARK));
+        let mut candidates =
+            std::iter::once(0).chain(memchr::memchr_iter(b'\n', window).map(|end| end + 1)).filter(|start| {
+                *start < window.len() && !window[*start..].starts_with(BYTE_ORDER_MARK.as_bytes())
+            });
         let Boundary::Row(separator, width) = self else { return candidates.next() };
         let first = candidates.clone().next();
         candidates.take(1000).find(|start| has_rows(&window[*start..], separator, width)).or(first)
