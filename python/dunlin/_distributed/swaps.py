@@ -32,7 +32,7 @@ class TrainedWeights:
         self._constrained: set[Slot] = set()
         #: How often each parameter has been found changed before a step, while others were not.
         self._partial_changes = Counter[Slot]()
-        #: The values after the latest step of the parameters whose change that average has taken for a constraint.
+        #: The values after the latest step of the parameters whose change an average has taken for a constraint.
         self._unconstrained: dict[Slot, Tensor] = {}
         #: From an average until the next step: each tensor with its trained value and its mean, by its ID.
         self._means: dict[int, tuple[Tensor, Tensor, Tensor]] = {}

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Sequence
 
 from torch import Tensor
 
-from .buffers import identical
 from .loss_monitor import Trigger
 from .model import Model
 from .pass_snapshot import Buffers
@@ -39,15 +38,10 @@ class LateBufferMonitor:
         self._checked.update(late)
         names = {key: f"buffer {self._model.buffer_name(*key)}" for key in late}
         covered = self._compare(Trigger.starting_with([changed[key] for key in late], names[late[0]], step, samples))
-        if missed := [key for key in late if key not in covered and _differs(lanes, *key)]:
+        if missed := [key for key in late if key not in covered]:
             warnings.warn(
                 f"{names[missed[0]]} first changes in step {step + 1}, and could not be compared with plain "
                 "PyTorch. It becomes the mean over the micro-batches, which suits a moving average; otherwise use "
                 "micro_batches=1",
                 stacklevel=1,
             )
-
-
-def _differs(lanes: list[Buffers], index: int, name: str) -> bool:
-    first, *others = (layers.get(index, {}).get(name) for layers in lanes)
-    return first is None or any(other is None or not identical(first, other) for other in others)

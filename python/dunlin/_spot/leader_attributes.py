@@ -37,6 +37,9 @@ class LeaderAttributes:
 
     def __init__(self, model: Model, samples: int) -> None:
         self._model, self._samples = model, samples
+        # The startup checks have left such attributes with a gradient. A later evaluation may not.
+        modules = [module for root in model.roots for module in root.modules() if _has_derived_attribute(module)]
+        self._has_derived, self._has_derived_weights = bool(modules), any(map(_has_weight_hook, modules))
         #: The keys of the variables that a training pass has not cleared. They do not cause another pass.
         self._kept: set[tuple[object, str]] = set()
 
@@ -46,21 +49,14 @@ class LeaderAttributes:
 
     def recompute(self) -> None:
         """Updates the attributes that depend on the weights."""
-        self._recompute_if_any(self._modules())
+        for change in self._training_changes() if self._has_derived else []:
+            if isinstance(change.owner, nn.Module) and _is_derived(change.new):
+                change.write.assign(detached(change.new))
 
     def recompute_for_callbacks(self) -> None:
         """Does the same only if such an attribute is itself a weight, because that takes a pass in every step."""
-        if self._model.is_distributed:
-            self._recompute_if_any(filter(_has_weight_hook, self._modules()))
-
-    def _modules(self) -> Iterator[nn.Module]:
-        return (module for root in self._model.roots for module in root.modules())
-
-    def _recompute_if_any(self, modules: Iterator[nn.Module]) -> None:
-        if any(type(value) is Tensor and value.requires_grad for each in modules for value in vars(each).values()):
-            for change in self._training_changes():
-                if isinstance(change.owner, nn.Module) and type(change.new) is Tensor and change.new.requires_grad:
-                    change.write.assign(detached(change.new))
+        if self._model.is_distributed and self._has_derived_weights:
+            self.recompute()
 
     @contextmanager
     def clearing_caches(self) -> Iterator[None]:
@@ -104,6 +100,14 @@ class LeaderAttributes:
             for entry in state.changes()
             if type(entry.new) not in (int, float) or state.label(entry) not in self._model.running_attributes
         ] + [_Change(watcher, write, write.read()) for watcher in self._watchers for write in watcher.poll()]
+
+
+def _is_derived(value: Any) -> bool:
+    return type(value) is Tensor and bool(value.requires_grad)
+
+
+def _has_derived_attribute(module: nn.Module) -> bool:
+    return any(map(_is_derived, vars(module).values()))
 
 
 def _has_weight_hook(module: nn.Module) -> bool:

@@ -112,6 +112,7 @@ def print_pruned_weight_errors(mode, out):
 
     def record(_=None):
         errors.append((layer.weight - layer.weight_orig * layer.weight_mask).abs().max().item())
+        evaluate(task)  # This leaves a weight without a gradient.
 
     train(task, out, leader_copy=mode != "no copy", callbacks=[record] if mode == "callback" else [])
     record()
