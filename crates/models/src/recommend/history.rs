@@ -40,7 +40,7 @@ pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> 
     read_batches(run, predictor, source, Appended::Accept)
 }
 
-/// Returns the items that each of some new `users` has in `source`, and the notes on it. Other users are skipped.
+/// Returns the items that each of some new `users` has in `source`, and the notes on it.
 ///
 /// # Errors
 /// Returns the reader's error if `source` cannot be read.
@@ -50,13 +50,22 @@ pub fn seen_by_new_users(
     users: &[String],
     source: &str,
 ) -> Result<(Vec<Vec<u32>>, Notes)> {
-    let mut template = no_ratings(predictor.model());
-    (template.names.rows, template.shape.rows, template.blocks[0].end_row) =
-        (users.to_vec(), users.len(), users.len());
+    // The known users remain in the template, because they show the order of the columns.
+    let mut template = predictor.metadata_with_user_blocks();
+    let known = template.names.find_rows(users.iter().map(String::as_str));
+    let mut add = |user: &String| {
+        template.names.rows.push(user.clone());
+        template.names.rows.len() as u32 - 1
+    };
+    let indices: Vec<u32> =
+        known.into_iter().zip(users).map(|(index, user)| index.unwrap_or_else(|| add(user))).collect();
+    template.shape.rows = template.names.rows.len();
+    if let Some(last) = template.blocks.last_mut() {
+        last.end_row = template.shape.rows;
+    }
     let (ratings, notes) =
         read_history(run, predictor.model(), Some(source), &template, Some(predictor), Appended::Accept)?;
-    let items = seen_items(&ratings, &Vec::from_iter(0..users.len() as u32))?;
-    Ok((items, Notes { unknown_rows: 0, ..notes }))
+    Ok((seen_items(&ratings, &indices)?, notes))
 }
 
 fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {
