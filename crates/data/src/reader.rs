@@ -175,9 +175,9 @@ impl<'a> Reader<'a> {
         self.schema.filter(|_| self.parent.is_none())
     }
 
-    /// Returns whether the parent's training data has decimal commas.
+    /// Returns whether numbers are text, and the parent's training data has decimal commas.
     pub(crate) fn has_parent_with_commas(self) -> bool {
-        self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true))
+        !self.is_dataframe && self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true))
     }
 
     /// Returns whether `1.400` may well mean 1400 in a table with this `separator`.

@@ -200,6 +200,9 @@ fn concatenated_files_keep_their_header() {
         let names = read(clicks(header), &implicit);
         assert_eq!((names.rows.len(), names.columns.len()), (20, 7));
     }
+    let directory = TestDir::with_files(&[("clicks.csv", &clicks("ann,tea\nann,tea"))]);
+    let (data, _) = read_with_notes(&directory.path("clicks.csv"), &implicit, None).unwrap();
+    assert_eq!(data.shape.entries, 52, "a double click is not a header");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Matching of a new table's columns with those of the training data.
 
 use super::{Columns, Plan, Role};
+use crate::column_lookup::by_name_or_position;
 use crate::columnar::directory_values;
 use crate::csv::profile::Profile;
 use crate::messages::join_truncated;
@@ -65,9 +66,12 @@ impl Columns<'_> {
                 None => absent_columns.push(name),
             }
         }
+        let training_columns = self.reader.schema.map_or(&[][..], |schema| &schema.columns);
         let is_feature = |name: &&String| {
+            let column = by_name_or_position(training_columns, training_columns.len(), name);
+            let position = positions.get(column.map_or(*name, |column| &training_columns[column]).as_str());
             !self.dialect.names.is_empty()
-                && positions.get(name.as_str()).is_some_and(|position| plan.roles[*position] != Role::Skip)
+                && position.is_some_and(|position| plan.roles[*position] != Role::Skip)
         };
         if let Some(name) = options.ignore.iter().find(is_feature) {
             plan.remarks
