@@ -169,12 +169,11 @@ impl Columns<'_> {
             (self.dialect.separator == Separator::Byte(b';'), field.contains('€'));
         let is_dollars = field.trim_start_matches(['-', '(']).starts_with(['$', '£', '¥']);
         let training_has_comma = self.reader.number_schema().and_then(|schema| schema.decimal_comma);
-        let follows_commas = self.reader.has_parent_with_commas() && !is_dollars;
-        let expects_comma =
-            has_semicolons || follows_commas && self.dialect.separator != Separator::Byte(b',');
+        let follows_commas = self.reader.may_have_commas_of_parent(self.dialect.separator) && !is_dollars;
         match plan.decimal_comma {
             None if field.contains(',') && !is_dollars || is_euros || follows_commas => {
-                plan.suggests_comma = if is_euros { !field.contains(',') } else { expects_comma };
+                plan.suggests_comma =
+                    if is_euros { !field.contains(',') } else { has_semicolons || follows_commas };
                 plan.decimal_ambiguity =
                     Some(format!("{field} is {comma} with --decimal comma and {point} with --decimal point"));
             }
