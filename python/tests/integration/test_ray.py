@@ -18,6 +18,7 @@ def test_ray_matches_threads(tmp_path, capfd):
     # The sockets of Ray need a short path.
     (spools := tmp_path / "spools").mkdir()
     variables |= {"TMPDIR": str(spools), "RAY_TMPDIR": os.environ.get("RAY_TMPDIR", tempfile.gettempdir())}
+    variables["RAY_worker_niceness"] = "0"  # By default, the tests that run beside this one would starve its workers.
     script = Path(__file__).with_name("ray_script.py")
     subprocess.run([sys.executable, script], env=variables, cwd=tmp_path, check=True, timeout=600)
     # Ray prints these if it terminates an actor during its cleanup, or if the error of a rank is not fetched.
