@@ -1,12 +1,14 @@
-"""Finds the script's own step counters, which lag on a late joiner because its loops have skipped batches."""
+"""Finds the script's counters and schedules, which lag on a late joiner because its loops have skipped batches."""
 
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import lr_scheduler
@@ -21,47 +23,84 @@ _MAX_DEPTH, _MAX_ITEMS = 3, 256
 _MAX_LIST_ITEMS = 16
 #: The value of a counter before its first assignment.
 _UNASSIGNED = -1
+#: A float is observed until it has had this many values, for at most this many batches.
+_OBSERVED_VALUES, _OBSERVED_BATCHES = 5, 64
 
-Integers = dict[str, int]
+Numbers = dict[str, int | float]
 
 
-def find_integers(replica: Replica) -> Integers:
-    """Return the integers in the variables of the script's active functions and in the joined models, by path."""
-    found: list[tuple[str, int]] = []
+def find_numbers(replica: Replica) -> Numbers:
+    """Return the numbers in the variables of the script's active functions and in the joined models, by path."""
+    found: list[tuple[str, int | float]] = []
     frame = inspect.currentframe()
     while frame is not None:
         if _belongs_to_script(frame.f_globals.get("__name__")):
             for name, value in list(frame.f_locals.items()):
-                found += islice(_integers(name, value), _MAX_ITEMS)
+                found += islice(_numbers(name, value), _MAX_ITEMS)
                 # A scheduler's count matters only to a script that reads it, because its rates are copied.
                 if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
-                    found += _integers(f"{name}.last_epoch", vars(value).get("last_epoch"))
+                    found += _numbers(f"{name}.last_epoch", vars(value).get("last_epoch"))
             found += [(name, _UNASSIGNED) for name in loop_variables(frame.f_code) if name not in frame.f_locals]
         frame = frame.f_back
     for name, module in replica.modules().items():
-        found += _integers(f"model.{name}".removesuffix("."), module, depth=1)
+        # A script also sets the attributes of a library's modules, such as the rate of a dropout layer.
+        for key, value in list(vars(module).items()):
+            found += _numbers(f"model.{name}".removesuffix(".") + f".{key}", value, depth=0)
     return dict(reversed(found))  # The innermost function wins if several use a name.
 
 
-def find_lagging(own: Integers, others: Integers, counts: Collection[int]) -> list[str]:
-    """Return the variables that are behind those of the `others`, and follow one of their `counts` of steps."""
+def find_lagging(own: Numbers, others: Numbers, counts: Collection[int]) -> list[str]:
+    """Return the integers that are behind those of the `others`, and follow one of their `counts` of steps."""
     # A count can start at 0, at 1, or at the value that the script has loaded from a checkpoint.
     values = {*counts, *(count - 1 for count in counts)}
     # A variable that only a loop's body assigns cannot count, but an attribute or item may be created on first use.
     paths = [path for path in others if path in own or not path.isidentifier()]
-    lags = {path: others[path] - own.get(path, _UNASSIGNED) for path in paths}
+    lags = {path: others[path] - own.get(path, _UNASSIGNED) for path in paths if type(others[path]) is int}
     return sorted(path for path, lag in lags.items() if lag > 0 and (lag in counts or others[path] in values))
 
 
-def _integers(path: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int]]:
+class ScheduleDetector:
+    """Finds the floats that lag on a late joiner, such as an annealed temperature.
+
+    Running losses and timers differ between workers too, so it reports only those that then change by a fixed rule.
+    """
+
+    def __init__(self, own: Numbers, others: Numbers) -> None:
+        paths = [path for path, value in others.items() if type(value) is float and own.get(path, value) != value]
+        self._histories = {path: [own[path]] for path in paths}
+        self._batches = 0
+
+    def observe(self, replica: Replica) -> list[str]:
+        """Read the floats before a batch, and return those that have just turned out to follow a schedule."""
+        self._batches += 1
+        if not self._histories or self._batches > _OBSERVED_BATCHES:
+            return []
+        numbers = find_numbers(replica)
+        for path, history in self._histories.items():
+            if numbers.get(path, history[-1]) != history[-1]:
+                history.append(numbers[path])
+        complete = sorted(path for path, history in self._histories.items() if len(history) == _OBSERVED_VALUES)
+        return [path for path in complete if _is_schedule(self._histories.pop(path))]
+
+
+def _is_schedule(values: list[float]) -> bool:
+    """Return whether the changes have a constant positive ratio, as in linear and exponential schedules."""
+    changes = [after - before for before, after in pairwise(values)]
+    first, *ratios = (after / before for before, after in pairwise(changes))
+    return first > 0 and all(math.isclose(ratio, first, rel_tol=1e-6) for ratio in ratios)
+
+
+def _numbers(path: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int | float]]:
     if type(value) is int:
         yield path, value
+    elif type(value) is float or type(value) is np.float64:
+        yield path, float(value)
     elif type(value) is Tensor:
         if value.ndim == 0 and value.dtype in (torch.int32, torch.int64) and not value.is_meta:
             yield path, int(value)
     elif depth > 0:
         for member in _members(path, value):
-            yield from _integers(*member, depth - 1)
+            yield from _numbers(*member, depth - 1)
 
 
 def _members(path: str, value: object) -> list[Named]:
@@ -79,7 +118,7 @@ def _members(path: str, value: object) -> list[Named]:
 
 
 def _is_searched(key: object) -> bool:
-    """Return whether to follow an attribute or key. `find_integers` lists the submodules of models by name."""
+    """Return whether to follow an attribute or key. `find_numbers` lists the submodules of models by name."""
     return type(key) is str and not key.startswith("__") and key != "_modules"
 
 

@@ -38,7 +38,7 @@ _OUTDATED_MODULE = (
 )
 _LAGGING_COUNTERS = (
     "this process joined late, so its counters lag behind those of the other processes: {}. If the loss depends on "
-    "one of them, the result is wrong; keep that count in a buffer of the model"
+    "one of them, the result is wrong; keep it in a buffer of the model"
 )
 _SHARDED_OPTIMIZER = (
     "ZeroRedundancyOptimizer is unsupported, because every process needs the whole optimizer state to survive the "
@@ -58,6 +58,11 @@ def _warn_if_restarted() -> None:
         )
 
 
+def _warn_if_lagging(group: Group, paths: list[str]) -> None:
+    if names := ", ".join(paths):
+        group.warn_once(f"lagging {names}", _LAGGING_COUNTERS.format(names))
+
+
 class Session:
     """The state that all joined models of a process share. It has no strategy while the process is alone."""
 
@@ -75,6 +80,7 @@ class Session:
         self._snapshot: state.State = {}
         self._skipped_epochs: set[EpochKey] = set()
         self._cursors: dict[EpochKey, Cursor] = {}
+        self._schedules = counters.ScheduleDetector({}, {})
         #: The description of the first model and the options, with which late joiners must agree.
         self._setup: list[str] = []
         self._was_leader = True
@@ -161,6 +167,7 @@ class Session:
             epoch.in_flight.clear()
             return
         if not self._strategy.is_catching_up:
+            _warn_if_lagging(self._strategy.group, self._schedules.observe(self.replica))
             with self._strategy.surviving_eviction():
                 self._strategy.before_batch(epoch)
         if self._strategy.is_evicted:
@@ -239,9 +246,9 @@ class Session:
         outside = outside_modules.summarize(self.replica, objects.modules)
         if layer := outside_modules.find_outdated(outside, snapshot["outside"]):
             strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))
-        integers = counters.find_integers(self.replica)
-        if lagging := counters.find_lagging(integers, snapshot["integers"], snapshot["counts"]):
-            strategy.group.warn_once("counters", _LAGGING_COUNTERS.format(", ".join(lagging)))
+        numbers = counters.find_numbers(self.replica)
+        _warn_if_lagging(strategy.group, counters.find_lagging(numbers, snapshot["numbers"], snapshot["counts"]))
+        self._schedules = counters.ScheduleDetector(numbers, snapshot["numbers"])
         self._snapshot, strategy.is_catching_up = {}, False
 
     def _rejoin(self, strategy: Strategy) -> None:
@@ -345,7 +352,7 @@ class Session:
             "cursors": {tuple(key): vars(cursor) for key, cursor in cursors.items()},
             "datasets": self.sampler.datasets,
             "outside": outside_modules.summarize(self.replica, objects.modules),
-            "integers": counters.find_integers(self.replica),
+            "numbers": counters.find_numbers(self.replica),
             "counts": [self._strategy.steps, self.sampler.batches, *delivered],
         }
         return dumps(state.training_state(self.replica, objects) | self._strategy.snapshot() | script)

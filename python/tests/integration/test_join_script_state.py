@@ -2,11 +2,13 @@
 
 import copy
 import os
+import time
 import warnings
 from pathlib import Path
 from types import SimpleNamespace
 
 import dunlin
+import numpy as np
 import pytest
 import torch
 from join_support import Failure, await_all_ranks, await_joiner, classification, die, launch, mlp, sgd, train
@@ -159,6 +161,34 @@ def train_with_indirect_counters():
 def test_a_replacement_finds_counters_in_lists_tensors_and_schedulers():
     counters = "scheduler.last_epoch, ticks, trainer.callbacks[0].step"
     assert launch(train_with_indirect_counters, replace=True) == [[], [counters]]
+
+
+def train_with_schedules():
+    messages = []
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    model, temperature, weights, total_loss, started = mlp(), 2.0, {"kl": 0}, 0.0, time.time()
+    model.momentum = 0.9
+    flock = dunlin.join(model, optimizer := sgd(model))
+    loader = flock.loader(classification(SAMPLES), batch=4)
+    for epoch in range(3):
+        epoch_weight = 0.5**epoch
+        for inputs, labels, _ in loader:
+            if epoch == 1 and temperature < 1.7:
+                replace_rank_1(flock)
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(model(inputs) / temperature, labels) * epoch_weight
+            loss.backward()
+            optimizer.step()
+            temperature *= np.exp(-0.01)
+            weights["kl"] = min(0.1, weights["kl"] + 0.01)
+            model.momentum = 1 - (1 - model.momentum) * 0.999
+            total_loss, started = total_loss + loss.item(), max(started, time.time())
+    flock.leave()
+    return [message.split(": ")[2].split(". ")[0] for message in messages if "counters lag" in message]
+
+
+def test_a_replacement_names_scheduled_floats_but_not_losses_and_times():
+    assert launch(train_with_schedules, replace=True) == [[], ["model.momentum, temperature, weights['kl']"]]
 
 
 def find_last_batch():
