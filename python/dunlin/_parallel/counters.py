@@ -36,7 +36,9 @@ def find_numbers(replica: Replica) -> Numbers:
     while frame is not None:
         if _belongs_to_script(frame.f_globals.get("__name__")):
             for name, value in list(frame.f_locals.items()):
-                found += islice(_numbers(name, value), _MAX_ITEMS)
+                # Each type has its own limit, so that a table of floats does not hide a counter.
+                for kind in (int, float):
+                    found += islice((item for item in _numbers(name, value) if type(item[1]) is kind), _MAX_ITEMS)
                 # A scheduler's count matters only to a script that reads it, because its rates are copied.
                 if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
                     found += _numbers(f"{name}.last_epoch", vars(value).get("last_epoch"))
@@ -67,7 +69,7 @@ class ScheduleDetector:
 
     def __init__(self, own: Numbers, others: Numbers) -> None:
         paths = [path for path, value in others.items() if type(value) is float and own.get(path, value) != value]
-        self._histories = {path: [own[path]] for path in paths}
+        self._histories = {path: [] if own[path] == _UNASSIGNED else [own[path]] for path in paths}
         self._batches = 0
 
     def observe(self, replica: Replica) -> list[str]:
@@ -77,8 +79,9 @@ class ScheduleDetector:
             return []
         numbers = find_numbers(replica)
         for path, history in self._histories.items():
-            if numbers.get(path, history[-1]) != history[-1]:
-                history.append(numbers[path])
+            value = numbers.get(path)
+            if type(value) is float and [value] != history[-1:]:
+                history.append(value)
         complete = sorted(path for path, history in self._histories.items() if len(history) == _OBSERVED_VALUES)
         return [path for path in complete if _is_schedule(self._histories.pop(path))]
 

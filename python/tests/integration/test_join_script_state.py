@@ -172,11 +172,11 @@ def train_with_schedules():
     loader = flock.loader(classification(SAMPLES), batch=4)
     for epoch in range(3):
         epoch_weight = 0.5**epoch
-        for inputs, labels, _ in loader:
+        for (inputs, labels, _), beta in zip(loader, np.linspace(0.5, 1, 100), strict=False):
             if epoch == 1 and temperature < 1.7:
                 replace_rank_1(flock)
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(inputs) / temperature, labels) * epoch_weight
+            loss = nn.functional.cross_entropy(model(inputs) / temperature, labels) * epoch_weight * beta
             loss.backward()
             optimizer.step()
             temperature *= np.exp(-0.01)
@@ -188,7 +188,8 @@ def train_with_schedules():
 
 
 def test_a_replacement_names_scheduled_floats_but_not_losses_and_times():
-    assert launch(train_with_schedules, replace=True) == [[], ["model.momentum, temperature, weights['kl']"]]
+    original, replacement = launch(train_with_schedules, replace=True)
+    assert (original, replacement) == ([], ["model.momentum, temperature, weights['kl']", "beta"])
 
 
 def find_last_batch():
