@@ -352,6 +352,17 @@ fn renamed_counts_give_a_warning() {
 }
 
 #[test]
+fn ignoring_a_feature_after_training_gives_a_warning_that_names_it() {
+    let dir = TestDir::new();
+    dir.write("train.csv", "size,y\n1,0\n2,0\n8,1\n9,1\n").write("test.csv", "id,SIZE,y\n1,1,0\n2,9,1\n");
+    stdout(&dir, "train logistic --train train.csv --label y --out m");
+    for name in ["SIZE", "size", "0"] {
+        let output = dir.run_line(&format!("eval m test.csv --ignore {name}")).assert_exit(0);
+        assert!(output.err.contains("the model was trained on column \"size\""), "{output}");
+    }
+}
+
+#[test]
 fn the_position_of_the_label_does_not_select_an_ignored_column() {
     let dir = TestDir::new();
     dir.write("train.csv", "a,y,flag\n1,0,1\n2,0,1\n8,1,0\n9,1,0\n");

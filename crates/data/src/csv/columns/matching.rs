@@ -67,15 +67,15 @@ impl Columns<'_> {
             }
         }
         let training_columns = self.reader.schema.map_or(&[][..], |schema| &schema.columns);
-        let is_feature = |name: &&String| {
+        let ignored_feature = options.ignore.iter().find_map(|name| {
             let column = by_name_or_position(training_columns, training_columns.len(), name);
-            let position = positions.get(column.map_or(*name, |column| &training_columns[column]).as_str());
-            !self.dialect.names.is_empty()
-                && position.is_some_and(|position| plan.roles[*position] != Role::Skip)
-        };
-        if let Some(name) = options.ignore.iter().find(is_feature) {
-            plan.remarks
-                .push(format!("--ignore {name} has no effect, because the model was trained on that column"));
+            let column = column.map_or(name, |column| &training_columns[column]);
+            (plan.roles[find(column)?] != Role::Skip).then_some((name, column))
+        });
+        if let Some((name, column)) = ignored_feature.filter(|_| !self.dialect.names.is_empty()) {
+            plan.remarks.push(format!(
+                "--ignore {name} has no effect, because the model was trained on column {column:?}"
+            ));
         }
         // The weight column is optional here. In a table with a header, it is not looked up by position,
         // which could select another column.
