@@ -66,6 +66,9 @@ fn implicit_model_recommends_from_clicks() {
     assert_eq!(is_recommended("--seen seen.tsv"), [false, false, true]);
     dir.write("others.tsv", "u0\ti11\nu1\ti14\n");
     assert_eq!(is_recommended("--seen others.tsv"), [false, true, true]);
+    dir.write("swapped.tsv", "i4\tu0\ni5\tu1\ni6\tu2\ni11\tann\n");
+    let swapped = dunlin(&dir, "recommend run --new new.tsv --seen swapped.tsv").assert_exit(0);
+    assert_contains(&swapped.err, "swapped.tsv: 4 ratings of items not seen in training");
     assert_eq!(is_recommended("--include-seen"), [true; 3]);
     let new_user = dunlin(&dir, "recommend run --new new.tsv --n 4").assert_exit(0);
     let found = items(&new_user.out, "ann");
@@ -88,6 +91,19 @@ fn implicit_model_recommends_from_clicks() {
     let outcome: serde_json::Value =
         serde_json::from_str(&dunlin(&dir, "show run --json").assert_exit(0).out).unwrap();
     assert_eq!(outcome["metrics"]["test_map"], found["metrics"]["test_map"]);
+}
+
+#[test]
+fn known_users_show_the_order_of_the_columns_that_new_users_have_seen() {
+    let dir = TestDir::new();
+    let pairs: String = (0..60).map(|index| format!("{}\t{}\n", index % 12, index % 5)).collect();
+    dir.write("clicks.tsv", format!("item\tuser\n{pairs}")).write("new.csv", "user,item\n77,10\n");
+    dunlin(&dir, "train implicit --train clicks.tsv --epochs 2 --out run").assert_exit(0);
+    // Users 1 to 3 are also items, so the items alone would suggest the order of the training file.
+    dir.write("seen.tsv", "1\t97\n2\t98\n3\t99\n77\t11\n");
+    let table = dunlin(&dir, "recommend run --new new.csv --seen seen.tsv --n 12").assert_exit(0).out;
+    let found = items(&table, "77");
+    assert!(found.len() == 10 && !found.contains(&"10") && !found.contains(&"11"), "{table}");
 }
 
 #[test]
