@@ -10,7 +10,7 @@ use dunlin_text::{
 };
 use std::collections::BTreeMap;
 
-/// A first row that recurs after fewer rows than this is data.
+/// A first row that recurs more often than this is data.
 const MIN_ROWS_PER_HEADER: usize = 8;
 
 /// The header cells below each column's name, such as its unit.
@@ -209,9 +209,11 @@ pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Rea
     let lines: Vec<&str> = head.lines().collect();
     let (start, rest) = lines.split_at_checked(dialect.first_line)?;
     let parts: Vec<&[&str]> = rest.split(|line| start.last() == Some(line)).collect();
-    let (_, complete) = parts.split_last()?;
-    (!complete.is_empty() && complete.iter().all(|part| part.len() >= MIN_ROWS_PER_HEADER))
-        .then(|| [start, &parts.concat()].concat().join("\n") + "\n")
+    let (complete, others) = (parts.split_last()?.1, parts.concat());
+    // A row that is only repeated at once, as after a double click, is data.
+    let is_header = complete.iter().any(|part| part.len() >= MIN_ROWS_PER_HEADER)
+        && complete.len() * MIN_ROWS_PER_HEADER <= others.len();
+    is_header.then(|| [start, &others].concat().join("\n") + "\n")
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.
