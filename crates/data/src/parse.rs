@@ -11,6 +11,9 @@ const POWERS_OF_TEN: [f64; 23] = [
     1e19, 1e20, 1e21, 1e22,
 ];
 
+/// The decimal mark of whole numbers, which matches no byte.
+pub(crate) const NO_POINT: u8 = 0;
+
 /// A word in which every byte is 1.
 const ONES: u64 = u64::from_le_bytes([1; 8]);
 
@@ -113,7 +116,7 @@ pub(crate) fn parse_float_until<const POINT: u8>(
         end += 1;
     }
     let mut count = end - first;
-    if end < line.len() && line[end] == POINT {
+    if POINT != NO_POINT && end < line.len() && line[end] == POINT {
         end += 1;
         let start = end;
         while end < line.len() && line[end].is_ascii_digit() {

@@ -24,11 +24,14 @@ mod tests;
 pub(crate) mod typed;
 
 use super::collective::Group;
+use super::csv::numbers::DecimalEvidence;
 use super::csv::{TOTAL_ROW_LABELS, is_missing_class};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::multi_file::{FirstTable, Subheader, read_head, without_byte_order_mark};
-use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
+use super::parse::{
+    NO_POINT, ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end,
+};
 use super::reader::{LoadedData, Purpose, Reader};
 use super::spellings::{find_equivalent, is_in_scientific_notation};
 use super::splits::{Boundary, Splits};
@@ -67,6 +70,8 @@ const EMPTY_ROW_ERROR: &str = "the row has no user and no item; add --missing dr
 struct LineFormat {
     separator: Separator,
     decimals: Decimals,
+    /// Whether the decimal mark is still open, and a point may group thousands. The fast paths skip such ratings.
+    watches_points: bool,
     /// The role of each column: [`USER`], [`ITEM`], [`RATING`] or [`OTHER_ROLE`].
     roles: Vec<u8>,
     /// The rating that every row gets if ratings are not read: in prediction, and in implicit feedback
@@ -115,6 +120,7 @@ impl LineFormat {
             // The parser would take a separating comma for the decimal mark.
             Decimals::Comma if stop == b',' => None,
             Decimals::Comma => parse_float_until::<b','>(line, offset, stop),
+            Decimals::Plain if self.watches_points => parse_float_until::<NO_POINT>(line, offset, stop),
             Decimals::Plain | Decimals::Point => parse_float_until::<b'.'>(line, offset, stop),
         }?;
         (value as f32).is_finite().then_some((value as f32, end))
@@ -188,6 +194,8 @@ struct ParseStats {
     unrated: u64,
     /// The first user ID and the first item ID that are floats too large to be exact.
     rounded_ids: [Option<String>; 2],
+    /// The evidence of the ratings; see [`LineFormat::watches_points`].
+    decimals: DecimalEvidence,
 }
 
 impl ParseStats {
@@ -197,6 +205,7 @@ impl ParseStats {
         self.trailing_empty_rows += next.trailing_empty_rows;
         self.repeated_headers += next.repeated_headers;
         self.unrated += next.unrated;
+        self.decimals.merge(&next.decimals);
         for (first, later) in self.rounded_ids.iter_mut().zip(next.rounded_ids) {
             *first = first.take().or(later);
         }
@@ -244,6 +253,8 @@ impl RatingsParser {
         let format = LineFormat {
             separator: dialect.separator,
             decimals: dialect.decimals,
+            watches_points: dialect.decimals == Decimals::Plain
+                && reader.may_group_with_points(dialect.separator),
             roles,
             constant_rating,
             current_item: None,
@@ -272,8 +283,14 @@ impl RatingsParser {
         let (rating_role, rating_position, constant_rating) =
             if options.ignores_ratings() { (OTHER_ROLE, ABSENT, Some(1.0)) } else { (RATING as u8, 1, None) };
         let (roles, current_item) = (vec![USER as u8, rating_role, OTHER_ROLE], Some(Vec::new()));
-        let format =
-            LineFormat { separator, decimals: Decimals::Plain, roles, constant_rating, current_item };
+        let format = LineFormat {
+            separator,
+            decimals: Decimals::Plain,
+            watches_points: false,
+            roles,
+            constant_rating,
+            current_item,
+        };
         let columns = ColumnPositions {
             by_role: [0, 3, rating_position],
             width: 2..=3,
@@ -328,7 +345,8 @@ impl RatingsParser {
         self.header.get(self.columns.by_role[USER]).is_some_and(|name| name == user)
     }
 
-    /// Parses a line that is blank, repeats the header, starts an item's block, contains quotes or is invalid.
+    /// Parses a line that is blank, repeats the header, starts an item's block, is invalid, or contains quotes
+    /// or a watched point.
     #[cold]
     fn parse_slow(&mut self, line: &[u8]) -> ParseResult<()> {
         if let Some(item) = parse_item_line(line).filter(|_| self.format.current_item.is_some()) {
@@ -371,6 +389,10 @@ impl RatingsParser {
         }
         if !has_valid_width || user.is_empty() || item.is_empty() || rating.is_empty() {
             return Err(self.line_error(line, fields.len()));
+        }
+        if self.format.watches_points {
+            self.stats.decimals.add(rating_text);
+            self.format.watches_points = self.stats.decimals.needs_points();
         }
         match parse_number(rating_text, self.format.decimals).filter(|value| (*value as f32).is_finite()) {
             Some(value) => self.builder.add(user, item, value as f32),
@@ -477,6 +499,7 @@ fn finish(
         }
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };
+    remarks.extend(stats.decimals.thousands_warning());
     remarks.extend(dropped_rows_warning(&stats.dropped_rows));
     if stats.repeated_headers > 0 {
         remarks.push(format!("skipped {}", count_with_noun(stats.repeated_headers, "repeated header")));

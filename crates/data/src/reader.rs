@@ -175,15 +175,14 @@ impl<'a> Reader<'a> {
         self.schema.filter(|_| self.parent.is_none())
     }
 
-    /// Returns whether a text table with this `separator` is likely to have the decimal commas of the parent's data.
-    pub(crate) fn may_have_commas_of_parent(self, separator: Separator) -> bool {
-        let had_commas = self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true));
-        had_commas && !self.is_dataframe && separator != Separator::Byte(b',')
+    /// Returns whether the input is text, and the parent's training data has decimal commas.
+    pub(crate) fn may_have_commas_of_parent(self) -> bool {
+        !self.is_dataframe && self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true))
     }
 
     /// Returns whether `1.400` may well mean 1400 in a table with this `separator`.
     pub(crate) fn may_group_with_points(self, separator: Separator) -> bool {
-        separator == Separator::Byte(b';') || self.may_have_commas_of_parent(separator)
+        separator == Separator::Byte(b';') || self.may_have_commas_of_parent()
     }
 
     pub(crate) fn parent_schema(self) -> Option<&'a Schema> {

@@ -8,12 +8,19 @@ const CURRENCY_NAMES: [&str; 14] =
     ["USD", "EUR", "GBP", "CHF", "JPY", "CNY", "INR", "CAD", "AUD", "Rs", "Rs.", "kr", "zł", "円"];
 const GROUP_SEPARATORS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
 const MAX_UNIT_CHARS: usize = 8;
+/// The search for a decimal point, which slows parsing down, ends after this many ambiguous numbers.
+const MAX_AMBIGUOUS_NUMBERS: usize = 1000;
 
 pub(super) fn is_currency(unit: &str) -> bool {
     let is_symbol = |c: char| matches!(c, '$' | '¢'..='¥' | '฿' | '\u{20a0}'..='\u{20c0}' | '￥');
     // `US$` is a currency, but `$M`, as in `$1.5M`, includes a multiplier.
     unit.ends_with(is_symbol) && unit.chars().rev().skip(1).all(|c| c.is_ascii_uppercase())
         || CURRENCY_NAMES.contains(&unit)
+}
+
+/// Returns whether a `field` is in dollars, pounds or yen, which are usually written with a decimal point.
+pub(super) fn is_in_dollars(field: &str) -> bool {
+    field.trim_start_matches(['-', '(']).starts_with(['$', '£', '¥'])
 }
 
 /// Parses a number without a unit. `True` and `False` are 1 and 0.
@@ -116,8 +123,11 @@ pub(crate) struct DecimalEvidence {
     /// Whether some number contains a comma, as a decimal mark or as a thousands separator.
     pub(super) has_commas: bool,
     /// An example of a field whose value depends on the decimal mark, such as `1,234` or `1.234`. Examples
-    /// with a comma are preferred.
+    /// with a comma are preferred, and then those that are not in dollars.
     pub(super) ambiguous: Option<String>,
+    /// The number of such fields that were added.
+    #[serde(skip)]
+    ambiguous_count: usize,
 }
 
 impl DecimalEvidence {
@@ -135,12 +145,19 @@ impl DecimalEvidence {
     }
 
     fn add_ambiguous(&mut self, field: &str) {
-        if self.ambiguous.as_ref().is_none_or(|example| !example.contains(',') && field.contains(',')) {
+        let preference = |field: &str| (field.contains(','), field.contains(',') || !is_in_dollars(field));
+        if self.ambiguous.as_ref().is_none_or(|example| preference(example) < preference(field)) {
             self.ambiguous = Some(field.into());
         }
+        self.ambiguous_count += 1;
     }
 
-    pub(super) fn merge(&mut self, other: &DecimalEvidence) {
+    /// Returns whether more numbers with a point are worth adding.
+    pub(crate) fn needs_points(&self) -> bool {
+        !self.point && self.ambiguous_count < MAX_AMBIGUOUS_NUMBERS
+    }
+
+    pub(crate) fn merge(&mut self, other: &DecimalEvidence) {
         self.point |= other.point;
         self.comma |= other.comma;
         self.has_commas |= other.has_commas;

@@ -10,7 +10,7 @@ use super::numbers::{self, FormattedNumber};
 use super::parse_stats::{Ending, ParseStats, TOTAL_ROW_LABELS};
 use crate::bag_of_words::{TextSchema, WordCounter};
 use crate::messages::{count_with_noun, excerpt};
-use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until};
+use crate::parse::{NO_POINT, ParseResult, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
 use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
@@ -204,9 +204,6 @@ impl<'a> RowParser<'a> {
                         return Err(self.misplaced_footnote(line));
                     }
                     self.record_first_value(first);
-                    if self.watches_points {
-                        self.record_points(fields.clone());
-                    }
                 }
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
@@ -222,14 +219,13 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
-    /// Records what the numbers with a point among the `fields` of a row show about the decimal mark.
-    fn record_points<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]>) {
-        for (field, role) in fields.zip(&self.plan.roles) {
-            if field.contains(&b'.') && matches!(role, Role::Number(_) | Role::Label | Role::Weight) {
-                self.stats.late_decimals.add(&String::from_utf8_lossy(field));
-            }
+    /// Records what a `field` shows about the decimal mark, if it is a number with a point.
+    fn record_point(&mut self, position: usize, field: &[u8]) {
+        let role = self.plan.roles.get(position);
+        if matches!(role, Some(Role::Number(_) | Role::Label | Role::Weight)) && field.contains(&b'.') {
+            self.stats.late_decimals.add(&String::from_utf8_lossy(field));
+            self.watches_points = self.stats.late_decimals.needs_points();
         }
-        self.watches_points = !self.stats.late_decimals.point;
     }
 
     /// Records whether the `first` value of a row marks it as a row of totals.
@@ -299,6 +295,9 @@ impl<'a> RowParser<'a> {
                 // In a comma-separated table, a number with a decimal comma must be quoted.
                 FastColumn::Number(_) if self.decimals == Decimals::Comma => {
                     (separator != b',').then(|| parse_float_until::<b','>(line, offset, separator)).flatten()
+                }
+                FastColumn::Number(_) if self.watches_points => {
+                    parse_float_until::<NO_POINT>(line, offset, separator)
                 }
                 FastColumn::Number(_) => parse_float_until::<b'.'>(line, offset, separator),
                 FastColumn::Category(_) | FastColumn::Other => None,
@@ -443,6 +442,9 @@ impl<'a> RowParser<'a> {
 impl RowParser<'_> {
     /// Parses the field at position `position` of the current row.
     fn parse_field(&mut self, position: usize, field: &[u8]) -> ParseResult<()> {
+        if self.watches_points {
+            self.record_point(position, field);
+        }
         let text = || std::str::from_utf8(field).unwrap_or("?");
         let parsed = match self.plan.roles.get(position).copied() {
             Some(Role::Number(column)) => self.parse_feature(position, column as usize, text()),

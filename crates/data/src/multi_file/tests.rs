@@ -203,6 +203,10 @@ fn concatenated_files_keep_their_header() {
     let directory = TestDir::with_files(&[("clicks.csv", &clicks("ann,tea\nann,tea"))]);
     let (data, _) = read_with_notes(&directory.path("clicks.csv"), &implicit, None).unwrap();
     assert_eq!(data.shape.entries, 52, "a double click is not a header");
+    let short_part = [clicks("item,user"), "item,user\ni0,u0\n".into(), clicks("item,user")].concat();
+    let directory = TestDir::with_files(&[("all.csv", &short_part)]);
+    let (data, _) = read_with_notes(&directory.path("all.csv"), &implicit, None).unwrap();
+    assert_eq!((data.names.rows.len(), data.names.columns.len()), (20, 7));
 }
 
 #[test]
@@ -227,6 +231,9 @@ fn points_that_may_group_thousands_are_reported_in_later_rows_and_after_a_parent
         ("clear.csv", &table(';', "1.400;0\n1.5")),
         ("late.tsv", &table('\t', "1.400")),
         ("early.tsv", "km\tlabel\n1.400\t0\n900\t1\n"),
+        ("dollars.tsv", "km\tlabel\n$1.400\t0\n$900\t1\n"),
+        ("mixed.tsv", "price\tkm\tlabel\n$2.500\t1.400\t0\n$900\t900\t1\n"),
+        ("commas.csv", "km,label\n1.400,0\n900,1\n"),
     ]);
     let (options, commas) = (one_block(), ReadOptions { decimal_comma: Some(true), ..one_block() });
     let parent = Reader::new(&commas).read(&directory.path("early.tsv")).unwrap();
@@ -239,7 +246,28 @@ fn points_that_may_group_thousands_are_reported_in_later_rows_and_after_a_parent
     };
     assert!(warns(plain, "late.csv").unwrap() && warns(child, "late.tsv").unwrap());
     assert!(!warns(plain, "clear.csv").unwrap() && !warns(plain, "late.tsv").unwrap());
-    assert!(warns(child, "early.tsv").unwrap_err().to_string().contains("1400 with --decimal comma"));
+    for name in ["early.tsv", "mixed.tsv"] {
+        assert!(warns(child, name).unwrap_err().to_string().contains("1400 with --decimal comma"), "{name}");
+    }
+    for name in ["dollars.tsv", "commas.csv"] {
+        assert!(warns(child, name).unwrap(), "{name}");
+        assert_eq!(child.read(&directory.path(name)).unwrap().data.names.means, [450.7], "{name}");
+    }
+}
+
+#[test]
+fn points_that_may_group_thousands_are_reported_in_any_row_of_ratings() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
+    let warnings = |user: &str, rows_before: usize, last_rows: &str| {
+        let rows: String = (0..rows_before).map(|item| format!("{user};{item};7\n")).collect();
+        let directory = TestDir::with_files(&[("0.csv", &format!("{rows}{last_rows}"))]);
+        read_with_notes(&directory.path("0.csv"), &options, None).unwrap().1.warnings()
+    };
+    for (user, rows_before) in [("1", 3), ("1", 20_000), ("ann", 20_000)] {
+        let expected = "1.400 is read as 1.4; if it means 1400, use --decimal comma";
+        assert_eq!(warnings(user, rows_before, "2;0;1.400\n"), [expected]);
+        assert_eq!(warnings(user, rows_before, "2;0;1.400\n2;1;1.5\n"), [""; 0]);
+    }
 }
 
 #[test]

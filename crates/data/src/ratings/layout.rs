@@ -85,12 +85,6 @@ impl Layout {
             .iter()
             .filter_map(|row| row.fields.get(columns.by_role[RATING]))
             .for_each(|field| evidence.add(field));
-        if reader.may_group_with_points(dialect.separator)
-            && dialect.decimals == Decimals::Plain
-            && training_decimals.is_none()
-        {
-            warning = warning.or_else(|| evidence.thousands_warning());
-        }
         if let Some(training_schema) = training_decimals {
             dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(training_schema));
         }

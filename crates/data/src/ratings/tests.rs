@@ -44,6 +44,7 @@ fn single_pass_parser_agrees_with_the_field_splitter() {
         let format = LineFormat {
             separator: Separator::Byte(separator),
             decimals,
+            watches_points: rng.below(4) == 0,
             roles,
             constant_rating,
             current_item: None,

@@ -2,7 +2,7 @@
 
 use super::{Columns, Plan, Role};
 use crate::csv::labels::has_leading_zero;
-use crate::csv::numbers::{DecimalEvidence, FormattedNumber, parse_unitless};
+use crate::csv::numbers::{DecimalEvidence, FormattedNumber, is_in_dollars, parse_unitless};
 use crate::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
 use crate::messages::join_truncated;
 use dunlin_text::{Decimals, Separator, is_missing, parse_number};
@@ -167,9 +167,11 @@ impl Columns<'_> {
         let (comma, point) = (value(Decimals::Comma), value(Decimals::Point));
         let (has_semicolons, is_euros) =
             (self.dialect.separator == Separator::Byte(b';'), field.contains('€'));
-        let is_dollars = field.trim_start_matches(['-', '(']).starts_with(['$', '£', '¥']);
+        let is_dollars = is_in_dollars(field);
         let training_has_comma = self.reader.number_schema().and_then(|schema| schema.decimal_comma);
-        let follows_commas = self.reader.may_have_commas_of_parent(self.dialect.separator) && !is_dollars;
+        let had_commas = self.reader.may_have_commas_of_parent();
+        // Dollar amounts and comma-separated files rarely have decimal commas, so they only give a warning.
+        let follows_commas = had_commas && !is_dollars && self.dialect.separator != Separator::Byte(b',');
         match plan.decimal_comma {
             None if field.contains(',') && !is_dollars || is_euros || follows_commas => {
                 plan.suggests_comma =
@@ -179,7 +181,8 @@ impl Columns<'_> {
             }
             None => {
                 plan.decimal_comma = Some(false);
-                plan.remarks.extend(evidence.thousands_warning().filter(|_| has_semicolons && !is_dollars));
+                let is_doubtful = had_commas || has_semicolons && !is_dollars;
+                plan.remarks.extend(evidence.thousands_warning().filter(|_| is_doubtful));
             }
             // Warn, because a semicolon-separated table is likely to have decimal commas even if the training
             // table did not.
