@@ -8,9 +8,9 @@ use dunlin_error::Result;
 use dunlin_text::{
     AmbiguousDialect, Decimals, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A first row that recurs more often than this is data.
+/// A first row that recurs more often than this is data, unless more distinct rows than copies follow.
 const MIN_ROWS_PER_HEADER: usize = 8;
 
 /// The header cells below each column's name, such as its unit.
@@ -188,13 +188,17 @@ fn decimal_mark_warning(file: &str, head: &str, dialect: &Dialect, first: &First
 /// Returns the first lines of a table, as [`without_byte_order_mark`] gives them.
 pub(crate) fn read_head(input: &mut Input, legacy_rules: bool) -> Result<String> {
     let head = input.first_lines()?;
-    Ok(if legacy_rules { head } else { head.replace(&format!("\n{BYTE_ORDER_MARK}"), "\n") })
+    let lines = head.split_inclusive('\n').map(|line| line.trim_start_matches(BYTE_ORDER_MARK));
+    Ok(if legacy_rules { head } else { lines.collect() })
 }
 
-/// Removes the byte order mark that a `line` has if it was the first of a concatenated file.
+/// Removes the byte order mark that a `line` has if it was the first of a concatenated file, and those of empty files.
 #[inline(always)]
-pub(crate) fn without_byte_order_mark(line: &[u8], legacy_rules: bool) -> &[u8] {
-    line.strip_prefix(BYTE_ORDER_MARK.as_bytes()).filter(|_| !legacy_rules).unwrap_or(line)
+pub(crate) fn without_byte_order_mark(mut line: &[u8], legacy_rules: bool) -> &[u8] {
+    while let Some(rest) = line.strip_prefix(BYTE_ORDER_MARK.as_bytes()).filter(|_| !legacy_rules) {
+        line = rest;
+    }
+    line
 }
 
 /// Returns `head` without the copies of its first row, if `dialect` has no header and there are a few of them. The
@@ -210,9 +214,10 @@ pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Rea
     let (start, rest) = lines.split_at_checked(dialect.first_line)?;
     let parts: Vec<&[&str]> = rest.split(|line| start.last() == Some(line)).collect();
     let (complete, others) = (parts.split_last()?.1, parts.concat());
+    let is_rare = complete.len() * MIN_ROWS_PER_HEADER <= others.len()
+        || complete.len() < BTreeSet::from_iter(&others).len();
     // A row that is only repeated at once, as after a double click, is data.
-    let is_header = complete.iter().any(|part| part.len() >= MIN_ROWS_PER_HEADER)
-        && complete.len() * MIN_ROWS_PER_HEADER <= others.len();
+    let is_header = is_rare && complete.iter().any(|part| !part.is_empty());
     is_header.then(|| [start, &others].concat().join("\n") + "\n")
 }
 
