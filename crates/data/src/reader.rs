@@ -6,6 +6,7 @@ use super::bag_of_words::TextSchema;
 use super::collective::Group;
 use super::container::{is_columnar, is_workbook};
 use super::corpus::Corpus;
+use super::csv::numbers::DecimalEvidence;
 use super::detect::{detect, detect_from_columns};
 use super::input::{Input, Replay};
 use super::location::is_stream;
@@ -178,6 +179,12 @@ impl<'a> Reader<'a> {
     /// Returns whether the input is text, and the parent's training data has decimal commas.
     pub(crate) fn may_have_commas_of_parent(self) -> bool {
         !self.is_dataframe && self.parent_schema().is_some_and(|schema| schema.decimal_comma == Some(true))
+    }
+
+    /// Returns the decimal mark to store for a table whose first rows have none. The parent's commas remain unless the
+    /// `later` rows have marks.
+    pub(crate) fn inherited_decimal_comma(self, later: &DecimalEvidence) -> Option<bool> {
+        (self.may_have_commas_of_parent() && !later.has_marks()).then_some(true)
     }
 
     /// Returns whether `1.400` may well mean 1400 in a table with this `separator`.

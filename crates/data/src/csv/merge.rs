@@ -47,6 +47,7 @@ pub(super) fn finish(
     if stats.rows == 0 && has_header {
         return Err(data_error(format!("no rows; {}", stats.reason_for_no_rows(options.missing))));
     }
+    schema.decimal_comma = schema.decimal_comma.or(reader.inherited_decimal_comma(&stats.late_decimals));
     let header = (!reader.is_dataframe).then_some(has_header);
     if let Some(mut words) = words.take_if(|_| reader.reads_documents()) {
         let data = words.take_documents(splits, reader)?;

@@ -152,6 +152,11 @@ impl DecimalEvidence {
         self.ambiguous_count += 1;
     }
 
+    /// Returns whether a number with a point or an ambiguous one was added.
+    pub(crate) fn has_marks(&self) -> bool {
+        self.point || self.ambiguous.is_some()
+    }
+
     /// Returns whether more numbers with a point are worth adding.
     pub(crate) fn needs_points(&self) -> bool {
         !self.point && self.ambiguous_count < MAX_AMBIGUOUS_NUMBERS

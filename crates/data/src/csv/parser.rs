@@ -132,7 +132,8 @@ impl<'a> RowParser<'a> {
             decimals: plan.decimals(),
             has_header: !layout.dialect.names.is_empty(),
             watches_points: plan.decimal_comma.is_none()
-                && reader.may_group_with_points(layout.dialect.separator),
+                && (reader.may_group_with_points(layout.dialect.separator)
+                    || plan.formats.iter().any(|format| format.unit == "€")),
             missing: options.missing,
             is_regression: options.is_regression(),
             reader,

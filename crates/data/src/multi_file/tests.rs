@@ -203,15 +203,20 @@ fn concatenated_files_keep_their_header() {
     let directory = TestDir::with_files(&[("clicks.csv", &clicks("ann,tea\nann,tea"))]);
     let (data, _) = read_with_notes(&directory.path("clicks.csv"), &implicit, None).unwrap();
     assert_eq!(data.shape.entries, 52, "a double click is not a header");
-    let short_part = [clicks("item,user"), "item,user\ni0,u0\n".into(), clicks("item,user")].concat();
-    let directory = TestDir::with_files(&[("all.csv", &short_part)]);
-    let (data, _) = read_with_notes(&directory.path("all.csv"), &implicit, None).unwrap();
-    assert_eq!((data.names.rows.len(), data.names.columns.len()), (20, 7));
+    let (long, short) = (clicks("item,user"), "item,user\ni0,u0\ni1,u2\ni1,u3\n");
+    for (parts, shape) in
+        [([&long, short, &long], (20, 7)), ([short, &long, ""], (20, 7)), ([short; 3], (3, 2))]
+    {
+        let directory = TestDir::with_files(&[("all.csv", &parts.concat())]);
+        let (data, _) = read_with_notes(&directory.path("all.csv"), &implicit, None).unwrap();
+        assert_eq!((data.names.rows.len(), data.names.columns.len()), shape);
+    }
 }
 
 #[test]
 fn a_byte_order_mark_between_files_without_a_header_is_not_part_of_a_value() {
-    let directory = TestDir::with_files(&[("all.csv", &"\u{feff}ann,1,5\nbob,2,3\nann,2,3\n".repeat(2))]);
+    let (part, empty_part) = ("\u{feff}ann,1,5\nbob,2,3\nann,2,3\n", "\u{feff}");
+    let directory = TestDir::with_files(&[("all.csv", &[part, part, empty_part, part].concat())]);
     let read = |kind, categorical: &[&str]| {
         let categorical = categorical.iter().map(|name| name.to_string()).collect();
         let options = ReadOptions { kind: Some(kind), categorical, ..one_block() };
@@ -252,6 +257,42 @@ fn points_that_may_group_thousands_are_reported_in_later_rows_and_after_a_parent
     for name in ["dollars.tsv", "commas.csv"] {
         assert!(warns(child, name).unwrap(), "{name}");
         assert_eq!(child.read(&directory.path(name)).unwrap().data.names.means, [450.7], "{name}");
+    }
+}
+
+#[test]
+fn amounts_whose_mark_is_unusual_for_their_currency_are_reported() {
+    let warnings = |text: &str| {
+        let directory = TestDir::with_files(&[("0.csv", text)]);
+        read_with_notes(&directory.path("0.csv"), &one_block(), None).unwrap().1.warnings().concat()
+    };
+    let euros = format!("price\tlabel\n{}1.400 €\t1\n", "760 €\t0\n".repeat(500));
+    assert!(warnings(&euros).contains("1.400 € is read as 1.4; if it means 1400"));
+    let dollars = "kg;price;label\n1,5;$480;0\n1,125;$1,060;1\n";
+    assert!(warnings(dollars).contains("$1,060 is read as 1.06; if it means 1060"));
+    for clear in [dollars.replace("$480", "$4,8"), dollars.replace(";1,", ";1.").replace("\n1,", "\n1.")] {
+        assert!(!warnings(&clear).contains("if it means"), "{clear}");
+    }
+}
+
+#[test]
+fn the_decimal_commas_of_a_parent_remain_until_other_numbers_show_a_mark() {
+    let table = |value: &str| format!("a\tb\tc\n{}1\t2\t{value}\n", "1\t0\t7\n2\t1\t8\n".repeat(300));
+    let directory = TestDir::with_files(&[
+        ("commas.csv", "a;b;c\n1;0;7,5\n2;1;8\n"),
+        ("whole.tsv", &table("9")),
+        ("points.tsv", &table("9.5")),
+        ("mixed.csv", "a;b;c\n1.5;0;1.400\n2;1;8\n"),
+    ]);
+    for options in [ReadOptions::default(), ReadOptions { kind: Some(Kind::Ratings), ..one_block() }] {
+        let options = ReadOptions { label: options.kind.is_none().then(|| "b".into()), ..options };
+        let parent = Reader::new(&options).read(&directory.path("commas.csv")).unwrap();
+        let child = Reader::new(&options).with_parent(&parent.data.names, &parent.schema);
+        let read = |name| child.read(&directory.path(name)).unwrap();
+        assert_eq!(read("whole.tsv").schema.decimal_comma(), Some(true));
+        assert_ne!(read("points.tsv").schema.decimal_comma(), Some(true));
+        let warnings = read("mixed.csv").notes.warnings().concat();
+        assert!(warnings.contains("1.400 is read as 1.4"), "{warnings}");
     }
 }
 

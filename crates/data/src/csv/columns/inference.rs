@@ -111,6 +111,8 @@ impl Columns<'_> {
         self.check_ambiguous_number(plan, &evidence);
         if let Some(table_has_comma) = plan.decimal_comma.filter(|_| allows_column_marks) {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
+            plan.remarks
+                .extend(undecided.iter().find_map(|position| dollars_warning(plan, *position, profile)));
         }
     }
 
@@ -192,10 +194,12 @@ impl Columns<'_> {
                 plan.remarks.extend(evidence.thousands_warning());
             }
             Some(is_comma)
-                if self.reader.options.decimal_comma.is_none() && training_has_comma == Some(!is_comma) =>
+                if self.reader.options.decimal_comma.is_none()
+                    && training_has_comma.or(had_commas.then_some(true)) == Some(!is_comma) =>
             {
                 plan.remarks.push(format!(
-                    "the decimal mark differs from that of the training data, so {field} is read as {}",
+                    "the decimal mark differs from that of the {} data, so {field} is read as {}",
+                    if had_commas { "parent's" } else { "training" },
                     value(plan.decimals())
                 ));
             }
@@ -212,4 +216,14 @@ impl Columns<'_> {
             Some(_) => {}
         }
     }
+}
+
+/// Returns a warning if the column at `position` has amounts such as `$1,060`, and only other columns show a decimal comma.
+fn dollars_warning(plan: &Plan, position: usize, profile: &Profile) -> Option<String> {
+    let evidence = &profile.columns[position].decimals;
+    let field = evidence.ambiguous.as_ref().filter(|field| is_in_dollars(field) && field.contains(','))?;
+    let value = plan.number(position, field)?;
+    let grouped = FormattedNumber::split(field)?.value(Decimals::Point)?;
+    (value != grouped && !evidence.comma)
+        .then(|| format!("{field} is read as {value}; if it means {grouped}, remove its comma"))
 }
