@@ -2,7 +2,7 @@
 #
 #     docker build -f examples/Dockerfile -t registry.example/dunlin .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 COPY . /source
 RUN cargo install --locked --path /source/crates/cli --root /usr/local
 

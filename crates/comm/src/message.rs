@@ -45,7 +45,7 @@ impl Message {
     /// Creates a message that shares its body with other messages.
     pub fn shared<H: Serialize>(head: &H, body: Arc<Buffer>) -> Message {
         #[expect(clippy::expect_used, reason = "serializing plain data cannot fail")]
-        let head = postcard::to_stdvec(head).expect("a message head is plain data");
+        let head = postcard::to_vec(head).expect("a message head is plain data");
         Message { from: 0, head, body }
     }
 
@@ -54,7 +54,8 @@ impl Message {
     /// # Errors
     /// Returns [`Error::BadMessage`] if the head is not a valid `H`.
     pub fn head<H: DeserializeOwned>(&self) -> Result<H> {
-        postcard::from_bytes(&self.head).map_err(|error| self.bad(format!("cannot decode its head: {error}")))
+        postcard::from_bytes(&self.head)
+            .map_err(|error| self.bad(format!("cannot decode its head: {error:?}")))
     }
 
     /// Returns `count` numbers starting at byte `offset` of the body.

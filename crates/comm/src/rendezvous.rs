@@ -326,7 +326,7 @@ fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
     out: Out,
 ) -> Result<Vec<Out>> {
     if comm.rank() != 0 {
-        let bytes = postcard::to_stdvec(&out)
+        let bytes = postcard::to_vec(&out)
             .map_err(|error| Error::Body(format!("cannot serialize the result: {error}")))?;
         comm.send(0, Channel::RESULT, Message::new(&(), Buffer::from(&bytes[..])))?;
         return Ok(Vec::new());
@@ -342,7 +342,7 @@ fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
             }
         };
         let out = postcard::from_bytes(message.body.bytes());
-        results.push(out.map_err(|error| message.bad(format!("cannot decode its result: {error}")))?);
+        results.push(out.map_err(|error| message.bad(format!("cannot decode its result: {error:?}")))?);
     }
     Ok(results)
 }
@@ -389,14 +389,14 @@ fn check_size(ranks: usize) -> Result<()> {
 }
 
 fn encode_job<J: Job>(job: &J) -> Result<Buffer> {
-    let bytes = postcard::to_stdvec(job)
+    let bytes = postcard::to_vec(job)
         .map_err(|error| Error::Launch(format!("cannot serialize the job {:?}: {error}", J::NAME)))?;
     Ok(Buffer::from(&bytes[..]))
 }
 
 fn decode_job<J: Job>(bytes: &Buffer) -> Result<J> {
     postcard::from_bytes(bytes.bytes()).map_err(|error| {
-        Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {error}", J::NAME))
+        Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {error:?}", J::NAME))
     })
 }
 

@@ -114,7 +114,7 @@ impl LaneState {
     /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
     pub fn into_file(self, lane: usize) -> Result<(String, Vec<u8>)> {
         let bytes =
-            postcard::to_stdvec(&self).map_err(|e| Error::Damaged(format!("state of lane {lane}: {e}")))?;
+            postcard::to_vec(&self).map_err(|e| Error::Damaged(format!("state of lane {lane}: {e}")))?;
         Ok((lane_file(lane), bytes))
     }
 

@@ -1,6 +1,7 @@
 //! Small helpers that are independent of models and training.
 
 pub mod parallel;
+pub(crate) mod postcard_io;
 pub(crate) mod state_encoding;
 
 pub use dunlin_data::location;

@@ -4,22 +4,29 @@
 //! crate, which is optimized for speed, rather than in their callers.
 
 use dunlin_data::{Block, Contents};
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
+use std::convert::Infallible;
 use std::hash::Hasher;
 use twox_hash::XxHash3_64;
+
+/// The result of serializing into memory.
+pub type Serialized<T = Vec<u8>> = Result<T, SerializerError<Infallible, Infallible>>;
+/// The result of deserializing from memory.
+pub type Deserialized<T> = Result<T, DeserializerError<UnexpectedEnd, Infallible>>;
 
 /// Serializes `block` with postcard.
 ///
 /// # Errors
 /// Returns postcard's error, which indicates a bug.
-pub fn serialize(block: &Block) -> postcard::Result<Vec<u8>> {
-    postcard::to_stdvec(block)
+pub fn serialize(block: &Block) -> Serialized {
+    postcard::to_vec(block)
 }
 
 /// Deserializes the result of [`serialize`].
 ///
 /// # Errors
 /// Returns an error if `bytes` is not a serialized block.
-pub fn deserialize(bytes: &[u8]) -> postcard::Result<Block> {
+pub fn deserialize(bytes: &[u8]) -> Deserialized<Block> {
     postcard::from_bytes(bytes)
 }
 
@@ -41,7 +48,7 @@ impl BlockHasher {
     /// Appends `block` to the sequence.
     pub fn write(&mut self, block: &Block) {
         self.bytes.clear();
-        self.bytes = serialize_for_hashing(block, std::mem::take(&mut self.bytes)).unwrap_or_default();
+        serialize_for_hashing(block, &mut self.bytes).expect("a block is plain data");
         self.hasher.write(&self.bytes);
     }
 
@@ -53,9 +60,9 @@ impl BlockHasher {
 
 /// Serializes a block with postcard, omitting the trailing zero that encodes an empty weight list.
 /// Checkpoints written before sample weights were added therefore keep valid fingerprints.
-fn serialize_for_hashing(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    let serialize_rows = |contents: &Contents, bytes: Vec<u8>| {
-        let mut bytes = postcard::to_extend(contents, bytes)?;
+fn serialize_for_hashing(block: &Block, bytes: &mut Vec<u8>) -> Serialized<()> {
+    let serialize_rows = |contents: &Contents, bytes: &mut Vec<u8>| {
+        postcard::to_extend(contents, bytes)?;
         let is_unweighted = match contents {
             Contents::Dense(rows) => rows.weights.is_empty(),
             Contents::Sparse(rows) => rows.weights.is_empty(),
@@ -64,13 +71,14 @@ fn serialize_for_hashing(block: &Block, bytes: Vec<u8>) -> postcard::Result<Vec<
         if is_unweighted {
             bytes.pop();
         }
-        Ok(bytes)
+        Ok(())
     };
-    let bytes = postcard::to_extend(&(block.id, block.first_row, block.end_row), bytes)?;
+    postcard::to_extend(&(block.id, block.first_row, block.end_row), bytes)?;
     match &block.contents {
         Contents::Pairs(pairs) => {
             let variant: u32 = 4; // The variant index of `Contents::Pairs`.
-            let bytes = serialize_rows(&pairs.rows, postcard::to_extend(&variant, bytes)?)?;
+            postcard::to_extend(&variant, bytes)?;
+            serialize_rows(&pairs.rows, bytes)?;
             postcard::to_extend(&(&pairs.pairs, &pairs.similar), bytes)
         }
         contents => serialize_rows(contents, bytes),

@@ -328,7 +328,7 @@ impl Simulation {
     fn deliver(&mut self, link: &(String, String)) {
         let (header, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
         // Check that every message survives serialization.
-        let header: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&header).unwrap()).unwrap();
+        let header: PipelineMessage = postcard::from_bytes(&postcard::to_vec(&header).unwrap()).unwrap();
         match self.workers.get_mut(&link.1) {
             Some((worker, toy)) => {
                 worker.handle(toy, &link.0, header, body).unwrap();
@@ -430,7 +430,7 @@ impl Simulation {
         let lines: Vec<Line> =
             self.events.iter().map(|event| Line { at: 0.0, event: event.clone() }).collect();
         let audit = Audit::of(&lines);
-        assert!(matches!(audit.proof, Verification::Holds { .. }), "seed {}: {}", self.seed, audit.proof);
+        std::assert_matches!(audit.proof, Verification::Holds { .. }, "seed {}: {}", self.seed, audit.proof);
         assert_eq!(audit.steps.len() as u64, self.spec.steps, "seed {}", self.seed);
     }
 

@@ -425,7 +425,7 @@ impl HeartbeatMonitor {
 
     /// Sends `payload` to the peers that match `filter`.
     fn send_to(&mut self, kind: Kind, payload: &impl Serialize, filter: impl Fn(&Peer) -> bool) {
-        let Ok(head) = postcard::to_stdvec(payload) else { return };
+        let Ok(head) = postcard::to_vec(payload) else { return };
         for peer in self.peers.iter_mut().filter(|peer| !peer.is_closed && filter(peer)) {
             if kind == Kind::Heartbeat && peer.connection.is_writing() {
                 continue; // The peer is not reading; do not let heartbeats pile up.

@@ -486,7 +486,7 @@ pub(crate) fn reply_to_hello(
     job: &Arc<Buffer>,
     timeout: Duration,
 ) -> Result<()> {
-    let head = postcard::to_stdvec(reply)
+    let head = postcard::to_vec(reply)
         .map_err(|error| Error::Launch(format!("cannot serialize the address list: {error}")))?;
     let mut frame = control_frame(Kind::Welcome, 0, 0, head);
     frame.body = job.clone();

@@ -103,7 +103,7 @@ impl From<SharedError> for Error {
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(|error| Error::Damaged(format!("cannot serialize a message: {error}")))
+    postcard::to_vec(value).map_err(|error| Error::Damaged(format!("cannot serialize a message: {error}")))
 }
 
 impl<'a> Group<'a> {

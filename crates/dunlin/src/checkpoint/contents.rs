@@ -2,6 +2,7 @@
 
 use super::{FileEntry, LaneState};
 use crate::data::{ChunkLocation, ScratchFile};
+use crate::util::postcard_io::from_reader;
 use crate::{Error, Result};
 use dunlin_store::Store;
 use serde::Serialize;
@@ -110,7 +111,7 @@ impl<'a> FileContents<'a> {
 
     fn push_value(&mut self, value: &impl Serialize) -> Result<()> {
         let damaged = |error| Error::Damaged(format!("cannot encode the state of a lane: {error}"));
-        self.0.push(Segment::Memory(postcard::to_stdvec(value).map_err(damaged)?.into()));
+        self.0.push(Segment::Memory(postcard::to_vec(value).map_err(damaged)?.into()));
         Ok(())
     }
 
@@ -192,18 +193,14 @@ pub(super) fn decode_lane(
 fn read_list<K: DeserializeOwned, R: Read>(
     file: &mut Take<R>,
 ) -> io::Result<impl Iterator<Item = io::Result<(K, Vec<u8>)>>> {
-    Ok((0..read_value::<u64>(file)?).map(|_| {
-        let (key, length): (K, u64) = read_value(file)?;
+    Ok((0..from_reader::<u64>(file)?).map(|_| {
+        let (key, length): (K, u64) = from_reader(file)?;
         if length > file.limit() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut bytes = vec![0; length as usize];
         file.read_exact(&mut bytes).map(|()| (key, bytes))
     }))
-}
-
-fn read_value<T: DeserializeOwned>(file: &mut dyn Read) -> io::Result<T> {
-    Ok(postcard::from_io((file, &mut [])).map_err(io::Error::other)?.0)
 }
 
 #[cfg(test)]

@@ -158,11 +158,11 @@ mod tests {
         let changed = text.replace("\"epochs\": 3", "\"epochs\": 4");
         assert_ne!(changed, text);
         let error = Manifest::from_text("here", changed.as_bytes()).unwrap_err();
-        assert!(matches!(&error, Error::Damaged(text) if text.contains("here: its checksum")), "{error}");
+        std::assert_matches!(&error, Error::Damaged(text) if text.contains("here: its checksum"));
         let old = changed.replace("\"version\": 5", "\"version\": 4").replace(&read.xxh3, "");
         assert!(Manifest::from_text("here", old.as_bytes()).unwrap().is_old());
         let error = Manifest::from_text("here", b"{\"version\": 6}").unwrap_err();
-        assert!(matches!(&error, Error::Usage(text) if text.contains("versions 4 to 5")), "{error}");
+        std::assert_matches!(&error, Error::Usage(text) if text.contains("versions 4 to 5"));
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
             [("lane-0000.bin", true), ("../run.json", false), ("/a", false), ("..", false)]
         {
             let entry = FileEntry { name: name.into(), bytes: 1, xxh3: CHECKSUM_PLACEHOLDER.into() };
-            let message = postcard::to_stdvec(&entry).unwrap();
+            let message = postcard::to_vec(&entry).unwrap();
             assert_eq!(postcard::from_bytes::<FileEntry>(&message).is_ok(), is_valid, "{name}");
             let mut manifest = Manifest::new(&Run::default(), "0123", Position::default(), 1);
             manifest.files.push(entry);

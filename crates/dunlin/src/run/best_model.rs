@@ -252,7 +252,7 @@ mod tests {
             read.metrics["a"].is_nan() && read.metrics["b"].is_nan() && read.metrics["c"] == 0.1,
             "{text}"
         );
-        let bytes = postcard::to_stdvec(&best).unwrap();
+        let bytes = postcard::to_vec(&best).unwrap();
         assert_eq!(postcard::from_bytes::<Best>(&bytes).unwrap().epochs, 3);
     }
 }

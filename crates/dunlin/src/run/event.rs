@@ -251,7 +251,7 @@ mod tests {
     fn events_and_reports_round_trip() {
         let staleness = [("weights".to_string(), [(-1, 2), (3, 4)].into())].into();
         let report = Report { blocked_seconds: 0.5, staleness, update_bytes: [3, 2], ..Report::default() };
-        let bytes = postcard::to_stdvec(&report).unwrap();
+        let bytes = postcard::to_vec(&report).unwrap();
         assert_eq!(postcard::from_bytes::<Report>(&bytes).unwrap(), report);
         let outcome = Box::new(Outcome { report, ..Outcome::default() });
         let event = Event::Ended { reason: "epochs".into(), outcome };

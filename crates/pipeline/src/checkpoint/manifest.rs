@@ -64,7 +64,7 @@ impl Manifest {
     }
 
     fn settings(&self, steps: u64) -> Vec<u8> {
-        postcard::to_stdvec(&(&self.spec, steps)).unwrap_or_default()
+        postcard::to_vec(&(&self.spec, steps)).unwrap_or_default()
     }
 }
 

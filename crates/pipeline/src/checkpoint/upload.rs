@@ -33,14 +33,14 @@ impl Destination {
 
     pub(super) fn encode(&self) -> Result<Buffer> {
         let bytes =
-            postcard::to_stdvec(self).map_err(|error| Error::Body(format!("encoding a message: {error}")))?;
+            postcard::to_vec(self).map_err(|error| Error::Body(format!("encoding a message: {error}")))?;
         Ok(Buffer::from(&bytes[..]))
     }
 
     /// Decodes a destination, and checks that this process reaches the same run directory as the leader.
     fn open(encoded: &Buffer) -> Result<Store> {
         let Destination { run, takeover, key } = postcard::from_bytes(encoded.bytes())
-            .map_err(|error| Error::Body(format!("malformed message: {error}")))?;
+            .map_err(|error| Error::Body(format!("malformed message: {error:?}")))?;
         let run = Store::open(run)?;
         if !Path::new(&key).components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(Error::Body(format!("malformed message: {key:?} is outside the run directory")));

@@ -294,7 +294,7 @@ impl WorkerDriver<'_> {
         send_all(Some(&self.endpoint), &mut self.worker.outbox);
         let Some((data_plane, _)) = &mut self.data_plane else { return Ok(()) };
         self.worker.transfers.drain(..).try_for_each(|Transfer { to, header, tensor }| {
-            let header = postcard::to_stdvec(&header)
+            let header = postcard::to_vec(&header)
                 .map_err(|error| Error::Body(format!("encoding a message: {error}")))?;
             data_plane.send(&to, &header, &*tensor)
         })
@@ -317,7 +317,9 @@ impl WorkerDriver<'_> {
                 Ok(header) => {
                     self.compute(|worker, model| worker.handle(model, &from, header, Body::Tensor(tensor)))?
                 }
-                Err(error) => self.worker.report_failed_transfer(from, format!("malformed message: {error}")),
+                Err(error) => {
+                    self.worker.report_failed_transfer(from, format!("malformed message: {error:?}"))
+                }
             },
             TransferEvent::Failed { peer, cause } => self.worker.report_failed_transfer(peer, cause),
         }

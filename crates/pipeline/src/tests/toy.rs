@@ -109,9 +109,9 @@ impl ToyModel {
 
 /// Splits a stage's gradient. That of a borrowed copy is unspecified, so a constant keeps its layer's state changing.
 fn layer_gradients(layers: Range<u32>, gradient: &dyn Tensor) -> impl Iterator<Item = (u32, &[f32])> {
-    layers.zip(HostTensor::values(gradient).unwrap().chunks_exact(WIDTH)).map(|(layer, part)| {
+    layers.zip(HostTensor::values(gradient).unwrap().as_chunks::<WIDTH>().0).map(|(layer, part)| {
         let is_borrowed = TIED_LAYERS.contains(&layer) && layer != OWNER;
-        (layer, if is_borrowed { &[0.1; WIDTH] } else { part })
+        (layer, if is_borrowed { &[0.1; WIDTH] } else { part }.as_slice())
     })
 }
 
@@ -212,7 +212,7 @@ impl TensorModel for ToyModel {
         let by_layer: Vec<(u32, f32)> = layer_gradients(layers, gradient)
             .map(|(layer, part)| (layer, part.iter().map(|value| value * value).sum()))
             .collect();
-        Ok(Buffer::from(&postcard::to_stdvec(&by_layer).unwrap()[..]))
+        Ok(Buffer::from(&postcard::to_vec(&by_layer).unwrap()[..]))
     }
 
     fn settle_summaries(&mut self, _: u64, summaries: &[&[u8]]) -> Result<Buffer> {

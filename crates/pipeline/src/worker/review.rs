@@ -42,7 +42,7 @@ impl Worker {
         };
         let lanes = self.accumulator.reports.iter().map(Bytes).collect();
         let report: Report<Bytes> = (Bytes(&checksum), lanes, Bytes(&summary));
-        let body = postcard::to_stdvec(&report)
+        let body = postcard::to_vec(&report)
             .map_err(|error| Error::Body(format!("encoding a step report: {error}")))?;
         self.send(
             model,
@@ -69,7 +69,7 @@ pub(super) fn review(
                 lanes.extend(lane_reports);
                 if checksum.is_empty() { None } else { model.compare_checksum(checksum)? }
             }
-            Err(error) => Some(format!("its step report is malformed: {error}")),
+            Err(error) => Some(format!("its step report is malformed: {error:?}")),
         };
         if let Some(reason) = mismatch {
             return Ok((Verdict::Diverged { worker: worker.clone(), reason }, Buffer::new()));

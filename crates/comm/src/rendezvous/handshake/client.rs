@@ -85,7 +85,7 @@ fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Durati
     }
     let tls = identity.uses_tls.then(|| TlsSession::connect(&stream, &identity.token)).transpose()?;
     let mut stream = Stream::new(stream, tls);
-    let head = postcard::to_stdvec(&identity.hello(role))
+    let head = postcard::to_vec(&identity.hello(role))
         .map_err(|error| Error::Launch(format!("cannot serialize the hello: {error}")))?;
     write_blocking(&mut stream, &control_frame(Kind::Hello, identity.rank, 0, head), timeout)?;
     Ok(stream)
@@ -230,7 +230,7 @@ mod tests {
             receive_welcome(&mut stream, &client, &mut deadline, |_| Ok(())).map(|_| stream)
         });
         let error = serve(listener, client, &identity(0, true)).unwrap_err();
-        assert!(matches!(&error, Error::Launch(text) if text.contains("remove --insecure")), "{error}");
+        std::assert_matches!(&error, Error::Launch(text) if text.contains("remove --insecure"));
     }
 
     #[test]

@@ -55,7 +55,7 @@ struct FileWriter {
 }
 
 impl FileWriter {
-    fn write(&mut self, serialized: postcard::Result<Vec<u8>>) -> Result<Extent> {
+    fn write(&mut self, serialized: blocks::Serialized) -> Result<Extent> {
         let serialization_error = |error| Error::Damaged(format!("{}: {error}", self.context));
         let bytes = serialized.map_err(serialization_error)?;
         self.file.write_all(&bytes).map_err(Error::io(&self.context))?;
@@ -109,7 +109,7 @@ pub(in crate::train) fn write(
     };
     let schema =
         serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{context}: {error}")))?;
-    let Extent { offset, length, checksum } = writer.write(postcard::to_stdvec(&(header, schema)))?;
+    let Extent { offset, length, checksum } = writer.write(postcard::to_vec(&(header, schema)))?;
     let footer = [offset, length, checksum].map(u64::to_le_bytes).concat();
     let written = writer.file.write_all(&footer).and_then(|()| writer.file.flush());
     written.map_err(Error::io(context))
@@ -125,7 +125,7 @@ struct BlockFile {
 }
 
 impl BlockFile {
-    fn read<T>(&self, extent: Extent, deserialize: fn(&[u8]) -> postcard::Result<T>) -> Result<T> {
+    fn read<T>(&self, extent: Extent, deserialize: fn(&[u8]) -> blocks::Deserialized<T>) -> Result<T> {
         let Extent { offset, length, checksum } = extent;
         if offset.checked_add(length).is_none_or(|end| end > self.length) {
             return Err(self.damaged("the file is truncated"));

@@ -441,7 +441,7 @@ mod tests {
         };
         let mut search = Search::new(1, 6);
         search.best.weights[0] = 2.5;
-        let stored = postcard::to_stdvec(&(statistics, search)).unwrap();
+        let stored = postcard::to_vec(&(statistics, search)).unwrap();
         for damaged_working_set in [&[1][..], &[1, 3, 0], &[2]] {
             assert!(postcard::from_bytes::<Lane>(&[&stored, damaged_working_set].concat()).is_err());
         }
