@@ -44,7 +44,7 @@ fn remote_run_is_downloaded_and_cleaned_up() {
         let remaining = std::fs::read_dir(dir.path(home).join(".cache/dunlin")).unwrap().flatten();
         let remaining: Vec<String> =
             remaining.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-        assert!(matches!(&remaining[..], [program] if program.starts_with("program-")), "{remaining:?}");
+        std::assert_matches!(&remaining[..], [program] if program.starts_with("program-"));
     }
     dir.run(&arguments)
         .assert_exit(2)

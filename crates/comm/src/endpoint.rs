@@ -512,7 +512,7 @@ mod tests {
                 matches!(next(&receiver), EndpointEvent::Message { message, .. } if message.body.len() == length)
             );
         }
-        assert!(matches!(next(&receiver), EndpointEvent::Gone { .. }));
+        std::assert_matches!(next(&receiver), EndpointEvent::Gone { .. });
     }
 
     #[test]
@@ -552,7 +552,7 @@ mod tests {
         assert_eq!(received, [7, 8]);
         drop(first);
         for endpoint in [&leader, &second] {
-            assert!(matches!(next(endpoint), EndpointEvent::Gone { who, .. } if who == peer));
+            std::assert_matches!(next(endpoint), EndpointEvent::Gone { who, .. } if who == peer);
         }
     }
 
@@ -584,7 +584,7 @@ mod tests {
         let stale = format!("127.0.0.1:{port}/00000000");
         let sender = hosts(port, "t").endpoint(false).unwrap();
         sender.send(&stale, Channel::USER, &Message::new(&1u32, Buffer::new()));
-        assert!(matches!(next(&sender), EndpointEvent::Gone { who, .. } if who == stale));
+        std::assert_matches!(next(&sender), EndpointEvent::Gone { who, .. } if who == stale);
         assert!(leader.next(Duration::from_millis(50)).is_none());
     }
 }

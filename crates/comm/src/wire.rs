@@ -330,7 +330,7 @@ mod tests {
         for next in [frame(7, u32::MAX), frame(7, 0), frame(8, u32::MAX - 1)] {
             let mut partial = None;
             assert!(frame(7, u32::MAX).join(&mut partial).unwrap().is_none());
-            assert!(matches!(next.join(&mut partial), Err(Error::BadFrame(_))));
+            std::assert_matches!(next.join(&mut partial), Err(Error::BadFrame(_)));
         }
     }
 }

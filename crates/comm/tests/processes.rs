@@ -247,7 +247,7 @@ fn closures_are_rejected() {
 #[test]
 fn error_of_a_failing_rank_is_propagated() {
     let error = cluster(3).run(&FailingJob { panics: false }).unwrap_err();
-    assert!(matches!(error, Error::Failed { status: 1, .. }), "{error:?}");
+    std::assert_matches!(error, Error::Failed { status: 1, .. });
     assert_eq!(error.to_string(), "rank 1: ratings.tsv:17: no number");
     let error = cluster(3).run(&FailingJob { panics: true }).unwrap_err().to_string();
     assert!(error.contains("rank 1: internal error") && error.contains("on purpose"), "{error}");

@@ -248,7 +248,7 @@ fn the_same_code_gives_the_same_results_on_threads() {
 #[test]
 fn invalid_configuration_is_rejected() {
     let outcome = Cluster::Sim(SimConfig::new(0, 1)).run_closure(|_| Ok(()));
-    assert!(matches!(outcome, Err(Error::Launch(_))), "{outcome:?}");
+    std::assert_matches!(outcome, Err(Error::Launch(_)));
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn indirect_wait_names_the_slowest_rank() {
     };
     for cluster in [Cluster::Threads(3), Cluster::Sim(SimConfig::new(3, 7))] {
         let error = cluster.run_closure(body).unwrap_err();
-        assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
+        std::assert_matches!(error, Error::Timeout { .. });
         let text = error.to_string();
         assert!(text.contains("for rank 1 (a row)"), "{text}");
         assert!(text.contains("rank 2 (lane 2 at clock 4) has made the least progress"), "{text}");

@@ -19,7 +19,7 @@ fn timeout_names_the_awaited_rank() {
             Ok(())
         })
         .unwrap_err();
-    assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
+    std::assert_matches!(error, Error::Timeout { .. });
     let text = error.to_string();
     assert!(text.contains("rank 1") && text.contains("an answer that never comes"), "{text}");
 }

@@ -106,8 +106,8 @@ fn values(contents: &Contents) -> &[f32] {
 /// Returns the sum of squares, which is finite if all values are. Eight independent accumulators allow
 /// vectorization.
 fn sum_of_squares(values: &[f32]) -> f64 {
-    let (mut sums, chunks) = ([0.0f64; 8], values.chunks_exact(8));
-    let rest: f64 = chunks.remainder().iter().map(|value| f64::from(*value) * f64::from(*value)).sum();
+    let (mut sums, (chunks, rest)) = ([0.0f64; 8], values.as_chunks::<8>());
+    let rest: f64 = rest.iter().map(|value| f64::from(*value) * f64::from(*value)).sum();
     for values in chunks {
         sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
     }

@@ -77,9 +77,9 @@ impl PairList {
     /// be equal.
     fn adjacent(classes: &[u32]) -> PairList {
         let mut list = PairList::default();
-        for (pair, classes) in classes.chunks_exact(2).enumerate() {
-            if classes[0] != UNKNOWN || classes[1] != UNKNOWN {
-                list.push(2 * pair, 2 * pair + 1, classes[0] == classes[1]);
+        for (pair, &[first, second]) in classes.as_chunks().0.iter().enumerate() {
+            if first != UNKNOWN || second != UNKNOWN {
+                list.push(2 * pair, 2 * pair + 1, first == second);
             }
         }
         list

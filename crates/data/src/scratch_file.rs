@@ -177,7 +177,7 @@ mod tests {
         let mut buffer = [0; 5000];
         file.file.write_all_at(&[8], 4321).unwrap();
         let error = file.read(location, &mut [&mut buffer]).unwrap_err();
-        assert!(matches!(error, Error::Damaged(_)), "{error}");
+        std::assert_matches!(error, Error::Damaged(_));
         assert!(error.to_string().contains(file.path()), "{error}");
         file.file.set_len(4999).unwrap();
         let error = file.read(location, &mut [&mut buffer]).unwrap_err().to_string();

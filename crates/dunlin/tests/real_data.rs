@@ -65,13 +65,13 @@ fn svmlight_files_have_the_sizes_of_the_readme() {
     let train = load(&dir, "20news/20news.tfidf.train.svm.gz", None);
     assert_eq!(sizes(&train), (11_314, 130_107, 1_787_565));
     assert_eq!((train.blocks.len(), train.shape.classes.len()), (256, 20));
-    assert!(matches!(train.blocks[0].contents, Contents::Sparse(_)));
+    std::assert_matches!(train.blocks[0].contents, Contents::Sparse(_));
     let test = load(&dir, "20news/20news.tfidf.test.svm.gz", Some(&train));
     assert_eq!(sizes(&test), (7_532, 130_107, 1_107_956));
     assert_eq!(test.shape, train.shape);
     let letter = load(&dir, "letter/letter.train.svm.gz", None);
     assert_eq!(sizes(&letter), (15_000, 16, 233_723));
-    assert!(matches!(letter.blocks[0].contents, Contents::Dense(_)));
+    std::assert_matches!(letter.blocks[0].contents, Contents::Dense(_));
     let satimage = load(&dir, "satimage/satimage.train.svm.gz", None);
     assert_eq!(sizes(&satimage), (4_435, 36, 159_660));
     assert_eq!(satimage.shape.classes, [1, 2, 3, 4, 5, 7]);
@@ -141,7 +141,7 @@ fn mnist_is_read_from_its_directory() {
     assert_eq!((train.shape.rows, train.shape.columns), (60_000, 784));
     assert_eq!(train.shape.classes, (0..10).collect::<Vec<i64>>());
     assert_eq!(sizes(&train), (60_000, 784, 8_994_156));
-    assert!(matches!(train.blocks[0].contents, Contents::Sparse(_)));
+    std::assert_matches!(train.blocks[0].contents, Contents::Sparse(_));
     let test = load(&dir, "mnist", Some(&train));
     assert_eq!(test.blocks.iter().map(|block| block.rows()).sum::<usize>(), 10_000);
 }

@@ -195,5 +195,5 @@ fn bias_is_the_only_merged_table() {
     let tables = Tiny::<false>::plan().tables;
     let merged: Vec<usize> = (0..tables.len()).filter(|table| tables[*table].axis == Axis::Whole).collect();
     assert_eq!(merged, [BIAS]);
-    assert!(matches!(Storage::zeroed(tables[BIAS].element, 1), Storage::F64(_)));
+    std::assert_matches!(Storage::zeroed(tables[BIAS].element, 1), Storage::F64(_));
 }

@@ -40,11 +40,11 @@ pub fn ln(x: f32) -> f32 {
 #[inline(always)]
 pub fn sum(values: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
-    let mut blocks = values.chunks_exact(8);
-    for block in &mut blocks {
+    let (blocks, rest) = values.as_chunks::<8>();
+    for block in blocks {
         sums.iter_mut().zip(block).for_each(|(sum, value)| *sum += value);
     }
-    reduce_pairwise(sums) + blocks.remainder().iter().sum::<f32>()
+    reduce_pairwise(sums) + rest.iter().sum::<f32>()
 }
 
 /// Returns the L1 distance Σ |left − right| between slices of equal length, summed in the same order as
@@ -52,13 +52,14 @@ pub fn sum(values: &[f32]) -> f32 {
 #[inline(always)]
 pub fn l1_distance(left: &[f32], right: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
-    let (mut left_chunks, mut right_chunks) = (left.chunks_exact(8), right.chunks_exact(8));
-    for (left, right) in (&mut left_chunks).zip(&mut right_chunks) {
+    let ((left_chunks, left_rest), (right_chunks, right_rest)) =
+        (left.as_chunks::<8>(), right.as_chunks::<8>());
+    for (left, right) in left_chunks.iter().zip(right_chunks) {
         for (sum, (left, right)) in sums.iter_mut().zip(left.iter().zip(right)) {
             *sum += (left - right).abs();
         }
     }
-    let rest = left_chunks.remainder().iter().zip(right_chunks.remainder());
+    let rest = left_rest.iter().zip(right_rest);
     reduce_pairwise(sums) + rest.map(|(left, right)| (left - right).abs()).sum::<f32>()
 }
 
@@ -72,13 +73,13 @@ fn reduce_pairwise(sums: [f32; 8]) -> f32 {
 #[inline(always)]
 pub fn max_value(values: &[f32]) -> f32 {
     let mut maxima = [f32::NEG_INFINITY; 8];
-    let mut blocks = values.chunks_exact(8);
-    for block in &mut blocks {
+    let (blocks, rest) = values.as_chunks::<8>();
+    for block in blocks {
         for (max, value) in maxima.iter_mut().zip(block) {
             *max = if *value > *max { *value } else { *max };
         }
     }
-    let candidates = maxima.into_iter().chain(blocks.remainder().iter().copied());
+    let candidates = maxima.into_iter().chain(rest.iter().copied());
     candidates.fold(f32::NEG_INFINITY, |max, value| if value > max { value } else { max })
 }
 

@@ -207,13 +207,13 @@ impl<const W: usize> Width for FixedWidth<W> {
     #[inline(always)]
     fn dot(self, weights: &impl Weights, columns: &[u32], values: &[f32], scores: &mut [f32]) {
         let (mut even, mut odd) = ([0.0f32; W], [0.0f32; W]);
-        let mut column_pairs = columns.chunks_exact(2);
-        let mut value_pairs = values.chunks_exact(2);
-        for (column, value) in (&mut column_pairs).zip(&mut value_pairs) {
+        let (column_pairs, last_column) = columns.as_chunks::<2>();
+        let (value_pairs, last_value) = values.as_chunks::<2>();
+        for (column, value) in column_pairs.iter().zip(value_pairs) {
             accumulate(&mut even, weights.padded(column[0] as usize), value[0]);
             accumulate(&mut odd, weights.padded(column[1] as usize), value[1]);
         }
-        for (column, value) in column_pairs.remainder().iter().zip(value_pairs.remainder()) {
+        for (column, value) in last_column.iter().zip(last_value) {
             accumulate(&mut even, weights.padded(*column as usize), *value);
         }
         for (score, (even, odd)) in scores.iter_mut().zip(even.iter().zip(&odd)) {

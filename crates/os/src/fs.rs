@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn devices_and_descriptors_are_written_directly() {
-        assert!(matches!(OutputFile::create(Path::new("/dev/null")), Ok(OutputFile::Direct(_))));
+        std::assert_matches!(OutputFile::create(Path::new("/dev/null")), Ok(OutputFile::Direct(_)));
         let dir = TempDir::new("output").unwrap();
         let file = File::create(dir.path().join("file")).unwrap();
         let descriptor = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));

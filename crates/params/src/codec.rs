@@ -258,7 +258,7 @@ impl<'a, T: Element> ChunkView<'a, T> {
     pub fn for_each_run(&self, mut visit: impl FnMut(usize, &[T])) -> bool {
         match self {
             ChunkView::Pairs(positions, numbers) => {
-                let pairs = positions.iter().zip(numbers.chunks_exact(1));
+                let pairs = positions.iter().zip(numbers.iter().map(std::slice::from_ref));
                 pairs.for_each(|(offset, number)| visit(usize::from(*offset), number));
             }
             ChunkView::Pairs8(positions, numbers) => {

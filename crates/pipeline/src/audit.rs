@@ -157,7 +157,7 @@ impl Audit {
     /// let events = [begun, step(0, &[0, 1, 2]), step(1, &[3, 4])];
     /// let lines: Vec<Line> = events.into_iter().zip(0..).map(|(event, at)| Line { at: at.into(), event }).collect();
     /// assert_eq!(Audit::of(&lines).proof, Verification::Holds { epochs: 1, samples_beyond: 0 });
-    /// assert!(matches!(Audit::of(&lines[..1]).proof, Verification::NoSteps));
+    /// std::assert_matches!(Audit::of(&lines[..1]).proof, Verification::NoSteps);
     /// ```
     pub fn of(lines: &[Line]) -> Audit {
         let started_at = lines.first().map_or(0.0, |first| first.at);

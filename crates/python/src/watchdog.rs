@@ -42,7 +42,7 @@ impl TimerState {
     /// Applies `change` to the tick count of a running timer, and returns the previous count in seconds.
     fn update(&self, change: fn(u32) -> u32) -> Option<f64> {
         let previous =
-            self.ticks.fetch_update(Relaxed, Relaxed, |count| (count != STOPPED).then(|| change(count)));
+            self.ticks.try_update(Relaxed, Relaxed, |count| (count != STOPPED).then(|| change(count)));
         previous.ok().map(to_seconds)
     }
 }

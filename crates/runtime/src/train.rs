@@ -385,8 +385,7 @@ impl TrainJob {
             });
         // Another host may still fail before it reports its outcome, and its input files may exist nowhere else.
         if outcome.is_err() || self.validation.is_some() {
-            *self.control.recovery_state() =
-                Some(shared_source).filter(|_| !comm.locality().is_one_process());
+            *self.control.recovery_state() = (!comm.locality().is_one_process()).then_some(shared_source);
         }
         if let Err(error) = &outcome {
             observer.event(&Event::Failed { text: error.to_string() });

@@ -127,7 +127,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         compression: Some(run.transfer.to_string()),
         bandwidth: run.bandwidth.map(|bytes| format!("{bytes}B/s")).filter(|_| same_strategy),
         clocks_per_epoch: run.clocks_per_epoch.filter(|_| same_strategy),
-        eval_every: Some(run.eval_every).filter(|_| same_strategy),
+        eval_every: same_strategy.then_some(run.eval_every),
         epochs: Some(run.stop.epochs),
         until: run.stop.until.as_ref().map(ToString::to_string),
         patience: run.patience.as_ref().map(ToString::to_string),

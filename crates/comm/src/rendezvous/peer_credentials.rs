@@ -75,8 +75,7 @@ fn find_uid(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
 /// Formats an address as in the socket table: native-endian 32-bit words, then the port, in hexadecimal.
 fn format_address(address: SocketAddr) -> String {
     let words = |octets: &[u8]| -> String {
-        let word = |bytes: &[u8]| u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-        octets.chunks_exact(4).map(|bytes| format!("{:08X}", word(bytes))).collect()
+        octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
     };
     let address_words = match address.ip().to_canonical() {
         IpAddr::V4(ip) => words(&ip.octets()),

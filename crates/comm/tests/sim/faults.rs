@@ -123,7 +123,7 @@ fn deadlock_is_reported_to_all_ranks_with_their_states() {
         errors.lock().unwrap().push(received.as_ref().unwrap_err().to_string());
         received.map(drop)
     });
-    assert!(matches!(outcome, Err(Error::Timeout { .. })), "{outcome:?}");
+    std::assert_matches!(outcome, Err(Error::Timeout { .. }));
     let errors = errors.into_inner().unwrap();
     assert_eq!(errors.len(), 2);
     for text in errors {

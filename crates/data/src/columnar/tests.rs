@@ -441,7 +441,7 @@ fn large_arrow_batch_in_any_part_is_rejected_under_a_memory_budget() {
         directory.write("b", &encode(vec![("x", zeros.clone()), ("y", zeros)], encoding, batch_rows));
         Reader::new(&one_block()).with_memory_budget(Some(16 * ROWS as u64)).read(&directory.path(""))
     };
-    assert!(matches!(read(0, ROWS), Err(Error::Usage(message)) if message.contains("b: a record batch")));
+    std::assert_matches!(read(0, ROWS), Err(Error::Usage(message)) if message.contains("b: a record batch"));
     assert!(read(0, ROWS / 4).is_ok() && read(2, ROWS).is_ok());
 }
 

@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn changed_notation_is_reported_in_one_row() {
         let iso = warnings(TIMESTAMP, |index| TIMESTAMP(index).replace(' ', "T"), 7..8);
-        assert!(matches!(&iso[..], [text] if text.contains("\"2024-01-01T10:00:07\"")), "{iso:?}");
+        std::assert_matches!(&iso[..], [text] if text.contains("\"2024-01-01T10:00:07\""));
         assert_eq!(warnings(HEXADECIMAL, |index| HEXADECIMAL(index).to_uppercase(), 0..1).len(), 1);
         assert_eq!(
             warnings(|index| format!("{index}0000000000000000"), |index| format!("{index}e+16"), 3..4).len(),
@@ -252,7 +252,7 @@ mod tests {
             let spell =
                 |index| TIMESTAMP(index % distinct).replace(' ', if index < 5000 { " " } else { "T" });
             let found = warnings(TIMESTAMP, spell, 0..10_000);
-            assert!(matches!(&found[..], [text] if text.contains("T10:")), "{found:?}");
+            std::assert_matches!(&found[..], [text] if text.contains("T10:"));
         }
     }
 
@@ -312,7 +312,7 @@ mod tests {
         };
         assert_eq!(retrain((0..1100).map(TIMESTAMP).collect()).notes.warnings(), [""; 0]);
         let child = retrain((0..1000).map(|index| TIMESTAMP(index).replace(' ', "T")).collect());
-        assert!(matches!(&child.notes.warnings()[..], [text] if text.contains("the parent's training data")));
+        std::assert_matches!(&child.notes.warnings()[..], [text] if text.contains("the parent's training data"));
         let reader = Reader::new(&options).for_evaluation(&child.data, &child.schema);
         assert_eq!(read(reader, (0..1000).map(TIMESTAMP)).notes.warnings(), [""; 0]);
     }
@@ -323,7 +323,7 @@ mod tests {
         for options in [options(), unhashed] {
             let warnings =
                 |other| read(Reader::new(&options), ["4611686018427387905", other]).notes.warnings();
-            assert!(matches!(&warnings("4.61169E+18")[..], [text] if text.contains("may have been rounded")));
+            std::assert_matches!(&warnings("4.61169E+18")[..], [text] if text.contains("may have been rounded"));
             assert_eq!(warnings("1.5e-05"), [""; 0]);
             let one_of_many = (0..5000).map(|index| index.to_string()).chain(["4.6E+18".into()]);
             assert!(read(Reader::new(&options), one_of_many).notes.warnings().concat().contains("rounded"));
@@ -334,8 +334,8 @@ mod tests {
     fn merged_training_values_are_reported() {
         let options = options();
         let warnings = |values: [&str; 2]| read(Reader::new(&options), values).notes.warnings();
-        assert!(matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category")));
+        std::assert_matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category"));
         assert_eq!(warnings(["3", "3.0"]), [""; 0]);
-        assert!(matches!(&warnings(["red", "RED"])[..], [text] if text.contains("are separate categories")));
+        std::assert_matches!(&warnings(["red", "RED"])[..], [text] if text.contains("are separate categories"));
     }
 }

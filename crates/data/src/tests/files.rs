@@ -42,7 +42,7 @@ fn compressed_files_are_read_and_corrupt_ones_rejected() {
         let middle = damaged.len() / 2;
         damaged[middle..middle + 40].fill(0xa5);
         let error = parse_with("a.svm", &damaged, &ReadOptions::default(), None).unwrap_err();
-        assert!(matches!(error, Error::Data(_)), "{error:?}");
+        std::assert_matches!(error, Error::Data(_));
     }
 }
 

@@ -351,7 +351,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 /// Returns the hash that [`TestJob`] reports for these tables.
 pub fn hash(params: &Params) -> u64 {
     params.replicas.iter().fold(0u64, |hash, replica| {
-        assert!(matches!(&replica.values, Storage::F32(_) | Storage::F64(_) | Storage::I32(_)));
+        std::assert_matches!(&replica.values, Storage::F32(_) | Storage::F64(_) | Storage::I32(_));
         hash.rotate_left(7) ^ fnv1a(replica.row_bytes(0..replica.spec.rows))
     })
 }

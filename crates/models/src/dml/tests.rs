@@ -201,7 +201,7 @@ fn divergence_error_reports_the_rate() {
     let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent_config() };
     let mut model = new_model(&config, synthetic_data(100, 4, 1, 2), 1);
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
-    assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 500")), "{error}");
+    std::assert_matches!(&error, Error::Diverged(text) if text.contains("rate = 500"));
     let mut model = new_model(&Config { rate: 500.0, ..descent_config() }, synthetic_data(100, 4, 1, 2), 1);
     (0..20).for_each(|_| model.epoch().unwrap()); // The relative step is bounded.
     assert!(table(&model).iter().all(|value| value.is_finite()));
@@ -223,16 +223,16 @@ fn settings_and_data_are_checked() {
         Config { pairs_file: Some("p".into()), source: PairSource::Adjacent, ..descent_config() },
     ];
     for config in invalid_configs {
-        assert!(matches!(Dml::new(&config, &context(&train.shape)), Err(Error::Usage(_))), "{config:?}");
+        std::assert_matches!(Dml::new(&config, &context(&train.shape)), Err(Error::Usage(_)), "{config:?}");
     }
     let huge = Shape { columns: 1 << 20, ..train.shape.clone() };
-    assert!(matches!(Dml::new(&descent_config(), &context(&huge)), Err(Error::Usage(_))));
+    std::assert_matches!(Dml::new(&descent_config(), &context(&huge)), Err(Error::Usage(_)));
     let mut bad = train.clone();
     if let Contents::Dense(rows) = &mut bad.blocks[0].contents {
         rows.values[7] = f32::NAN;
     }
     let error = Serial::<Dml>::new(&descent_config(), bad, 1, 1, 1).err().unwrap();
-    assert!(matches!(error, Error::Data(_)), "{error}");
+    std::assert_matches!(error, Error::Data(_));
     assert!(serde_json::from_str::<Config>(r#"{"source":"adjacent","prior":0,"rank":2}"#).is_ok());
     assert!(serde_json::from_str::<Config>(r#"{"pair":3}"#).is_err());
 }

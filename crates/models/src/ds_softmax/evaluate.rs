@@ -84,7 +84,7 @@ impl Kernel for AccumulateStatistics<'_> {
     fn run(mut self) {
         let mut margins = vec![0.0f32; self.tile.width];
         let mut terms = vec![0.0f32; self.tile.width];
-        for (row, statistics) in self.statistics.chunks_exact_mut(ROW_STATISTICS).enumerate() {
+        for (row, statistics) in self.statistics.as_chunks_mut::<ROW_STATISTICS>().0.iter_mut().enumerate() {
             let next_columns = self.rows.stored_columns(row + 1);
             let (columns, values) = self.rows.row(row);
             self.tile.dot(columns, values, self.bias, &mut margins);
@@ -192,7 +192,7 @@ pub(super) fn finish_statistics(statistics: &[f32], labels: &[u32], is_test: boo
     let (mut known_class_rows, mut correct_rows, mut loss) = (0usize, 0usize, 0.0f64);
     let (mut entropy, mut shift) = (0.0f64, 0.0f64);
     let mut counts: BTreeMap<u32, [f64; 3]> = BTreeMap::new();
-    for (statistics, label) in statistics.chunks_exact(ROW_STATISTICS).zip(labels) {
+    for (statistics, label) in statistics.as_chunks::<ROW_STATISTICS>().0.iter().zip(labels) {
         // The margins are subtracted first, because their difference is exactly 0 if the true class is the
         // best.
         let log_relative_sum = f64::from(statistics[OTHER_EXP_SUM]).ln_1p();

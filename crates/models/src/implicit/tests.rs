@@ -207,7 +207,7 @@ fn settings_are_checked() {
         Config { regularisation: f64::NAN, ..config() },
     ] {
         let result = Serial::<Implicit>::new(&invalid, data.clone(), 1, CLOCKS_PER_EPOCH, 1);
-        assert!(matches!(result.err(), Some(Error::Usage(_))), "{invalid:?}");
+        std::assert_matches!(result.err(), Some(Error::Usage(_)), "{invalid:?}");
     }
     let mut model = Serial::<Implicit>::new(&config(), data, 1, 1, 1).unwrap();
     assert!(model.epoch().unwrap_err().to_string().contains("omit --clocks-per-epoch"));

@@ -279,20 +279,16 @@ impl Tile<'_, '_> {
             for feature in (0..width).step_by(panel_features) {
                 let features = feature..(feature + panel_features).min(width);
                 let row_panel = |row: u32| &values[row as usize * width..][features.clone()];
-                let (mut position, mut groups) = (0, partial_sums[..selected.len()].chunks_exact_mut(R));
-                for sums in &mut groups {
+                let (groups, last_sums) = partial_sums[..selected.len()].as_chunks_mut::<R>();
+                let (row_groups, last_rows) = selected.as_chunks::<R>();
+                for (group, (sums, rows)) in groups.iter_mut().zip(row_groups).enumerate() {
                     // Prefetch the next rows, which are too far apart for the hardware prefetcher.
-                    for next_row in &selected[position + R..selected.len().min(position + 2 * R)] {
+                    for next_row in selected[(group + 1) * R..].iter().take(R) {
                         prefetch_slice(row_panel(*next_row));
                     }
-                    if let (Some(sums), Some(rows)) =
-                        (sums.first_chunk_mut::<R>(), selected[position..].first_chunk::<R>())
-                    {
-                        self.multiply(simd, values, width, rows, features.clone(), sums);
-                    }
-                    position += R;
+                    self.multiply(simd, values, width, rows, features.clone(), sums);
                 }
-                for (sums, row) in groups.into_remainder().iter_mut().zip(&selected[position..]) {
+                for (sums, row) in last_sums.iter_mut().zip(last_rows) {
                     self.multiply(simd, values, width, &[*row], features.clone(), std::array::from_mut(sums));
                 }
             }

@@ -70,7 +70,7 @@ mod tests {
     /// Values from the literature: ψ(1) = −γ, ψ(½) = −γ − 2 ln 2, ψ(2) = 1 − γ, ψ(¼) = −γ − π / 2 − 3 ln 2.
     #[test]
     fn digamma_has_its_known_values() {
-        let gamma = 0.577_215_664_901_532_9;
+        let gamma = std::f64::consts::EULER_GAMMA;
         let (ln2, pi) = (std::f64::consts::LN_2, std::f64::consts::PI);
         let known_values = [
             (1.0, -gamma),

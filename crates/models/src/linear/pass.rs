@@ -360,8 +360,7 @@ pub(super) fn add_batch_gradient<const W: usize>(
 fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) -> [[f64; W]; ROW_BATCH] {
     let mut sums = [[0.0f64; W]; ROW_BATCH];
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
-    for (((a, b), (c, d)), weights) in rows.zip(weights.chunks_exact(W)) {
-        let Some(weights) = weights.first_chunk::<W>() else { continue };
+    for (((a, b), (c, d)), weights) in rows.zip(weights.as_chunks::<W>().0) {
         for (sums, value) in sums.iter_mut().zip([a, b, c, d]) {
             for k in 0..W {
                 sums[k] = value.mul_add(weights[k], sums[k]);
@@ -379,8 +378,7 @@ pub(super) fn add_gradient<const W: usize>(
     gradient: &mut [f64],
 ) {
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
-    for (((a, b), (c, d)), sums) in rows.zip(gradient.chunks_exact_mut(W)) {
-        let Some(sums) = sums.first_chunk_mut::<W>() else { continue };
+    for (((a, b), (c, d)), sums) in rows.zip(gradient.as_chunks_mut::<W>().0) {
         let mut updated = *sums;
         for (derivatives, value) in derivatives.iter().zip([a, b, c, d]) {
             for k in 0..W {

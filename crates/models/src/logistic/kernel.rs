@@ -16,14 +16,15 @@ pub(super) fn sigmoid(x: f32) -> f32 {
 pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32]) -> f32 {
     // Use four variables: an array would be kept in memory and stall every multiply-add.
     let (mut a, mut b, mut c, mut d) = (0.0f32, 0.0f32, 0.0f32, 0.0f32);
-    let (mut column_chunks, mut value_chunks) = (columns.chunks_exact(4), values.chunks_exact(4));
-    for (columns, values) in (&mut column_chunks).zip(&mut value_chunks) {
+    let (column_chunks, last_columns) = columns.as_chunks::<4>();
+    let (value_chunks, last_values) = values.as_chunks::<4>();
+    for (columns, values) in column_chunks.iter().zip(value_chunks) {
         a = values[0].mul_add(weights(columns[0] as usize), a);
         b = values[1].mul_add(weights(columns[1] as usize), b);
         c = values[2].mul_add(weights(columns[2] as usize), c);
         d = values[3].mul_add(weights(columns[3] as usize), d);
     }
-    for (column, value) in column_chunks.remainder().iter().zip(value_chunks.remainder()) {
+    for (column, value) in last_columns.iter().zip(last_values) {
         a = value.mul_add(weights(*column as usize), a);
     }
     (a + c) + (b + d)

@@ -254,7 +254,7 @@ pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
 pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> Result<()> {
     let weights: Vec<f64> = params.table::<f32>(WEIGHTS).flat().iter().map(|w| f64::from(*w)).collect();
     let derivatives = params.table::<f64>(GRADIENT).flat();
-    let mut gradient: Vec<f64> = derivatives.chunks_exact(2).map(|pair| pair[0]).collect();
+    let mut gradient: Vec<f64> = derivatives.as_chunks().0.iter().map(|[slope, _]| *slope).collect();
     if sums.get("rows") == 0.0 {
         // This is the clock that runs `begin`.
         if hessian_size(model) < model.weight_rows() {
@@ -348,8 +348,8 @@ fn update_direction(
         Penalty::L1 => l1_direction(model.isa, &hessian, &set_gradient, &set_weights),
     };
     let mut search = params.table_mut::<f64>(SEARCH);
-    for (pair, weight) in search.flat_mut().chunks_exact_mut(2).zip(weights) {
-        pair.copy_from_slice(&[*weight, 0.0]);
+    for (pair, weight) in search.flat_mut().as_chunks_mut().0.iter_mut().zip(weights) {
+        *pair = [*weight, 0.0];
     }
     for (weight, change) in working_set.iter().zip(&direction) {
         search.row_mut(*weight)[1] = *change;
@@ -423,8 +423,10 @@ fn set_trial_point(params: &mut Params, step_length: f64) {
     let trial_weights: Vec<f32> = params
         .table::<f64>(SEARCH)
         .flat()
-        .chunks_exact(2)
-        .map(|pair| step_length.mul_add(pair[1], pair[0]) as f32)
+        .as_chunks()
+        .0
+        .iter()
+        .map(|[weight, change]| step_length.mul_add(*change, *weight) as f32)
         .collect();
     params.table_mut::<f32>(WEIGHTS).flat_mut().copy_from_slice(&trial_weights);
 }

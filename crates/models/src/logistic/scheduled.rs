@@ -192,7 +192,7 @@ impl Scheduled<Local> for Logistic {
                     .for_each(|(row, value)| max_score_changes[row] += radius * value.abs());
             }
         }
-        for (weight, partial) in weights.iter().zip(partial.chunks_exact_mut(2)) {
+        for (weight, partial) in weights.iter().zip(partial.as_chunks_mut::<2>().0) {
             let radius = radius(params, *weight);
             partial[0] += c * scores.slope(*weight);
             partial[1] += c * match weights.len() {
@@ -204,7 +204,7 @@ impl Scheduled<Local> for Logistic {
 
     /// Updates the selected weights and their trust radii from the derivatives summed over all lanes.
     fn pull(&self, weights: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
-        for (weight, sums) in weights.iter().zip(sums.chunks_exact(2)) {
+        for (weight, sums) in weights.iter().zip(sums.as_chunks::<2>().0) {
             let radius = radius(params, *weight);
             let mut table = params.table_mut::<f32>(WEIGHTS);
             let stored = &mut table.row_mut(*weight as usize)[0];

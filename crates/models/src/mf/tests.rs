@@ -130,7 +130,7 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
             let start = rows(&model);
             let expected = expected.get_or_insert_with(|| {
                 let mut rows = start;
-                for epoch in 0..2 {
+                for epoch in [0, 1] {
                     let order = dunlin::placement::block_order(7, 0, epoch, model.blocks().len());
                     let blocks: Vec<Block> = order.iter().map(|at| model.blocks()[*at].clone()).collect();
                     let multiplier =
@@ -336,7 +336,7 @@ fn divergence_error_reports_the_rate() {
     let config = Config { rate: 1.9, schedule: Schedule::Constant, ..Config::default() };
     let mut model = Serial::<Mf>::new(&config, synthetic(50, 20, 10, 1, 2), 1, 1, 1).unwrap();
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
-    assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 1.9")), "{error}");
+    std::assert_matches!(&error, Error::Diverged(text) if text.contains("rate = 1.9"));
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn settings_are_checked() {
         Config { exponent: 3.0, ..Config::default() },
     ];
     for config in invalid {
-        assert!(matches!(Mf::new(&config, &context(&shape)), Err(Error::Usage(_))), "{config:?}");
+        std::assert_matches!(Mf::new(&config, &context(&shape)), Err(Error::Usage(_)), "{config:?}");
     }
     let power: Config = serde_json::from_str(r#"{"schedule":"power","rate":0.1,"offset":4}"#).unwrap();
     assert!((power.rate_at(5) - 0.1 / 3.0).abs() < 1e-12);
@@ -369,7 +369,7 @@ fn corrupt_blocks_are_rejected() {
         ratings.items[2] = UNKNOWN;
     }
     let error = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).err().unwrap();
-    assert!(matches!(error, Error::Data(_)), "{error}");
+    std::assert_matches!(error, Error::Data(_));
 }
 
 /// Reads a MovieLens-100k file with zero-based IDs, or returns `None` if it is missing.

@@ -432,14 +432,14 @@ impl Kernel for DotF64<'_> {
     type Out = f64;
     #[inline(always)]
     fn run(self) -> f64 {
-        let (mut left, mut right) = (self.0.chunks_exact(8), self.1.chunks_exact(8));
+        let ((left, left_rest), (right, right_rest)) = (self.0.as_chunks::<8>(), self.1.as_chunks::<8>());
         let mut sums = [0.0f64; 8];
-        for (left, right) in (&mut left).zip(&mut right) {
+        for (left, right) in left.iter().zip(right) {
             for (sum, (left, right)) in sums.iter_mut().zip(left.iter().zip(right)) {
                 *sum += f64::from(*left) * f64::from(*right);
             }
         }
-        for (left, right) in left.remainder().iter().zip(right.remainder()) {
+        for (left, right) in left_rest.iter().zip(right_rest) {
             sums[0] += f64::from(*left) * f64::from(*right);
         }
         sums.iter().sum()

@@ -116,7 +116,7 @@ fn all_machine_time_is_accounted_for_once() {
     // machine 2 fails after 0.5 s of repeated work.
     assert_close(audit.seconds(), [8.0, 1.0, 8.0, 6.5]);
     assert_eq!(audit.machines[1].to, 5.5);
-    assert!(matches!(&audit.machines[1].end, End::Gone { why, .. } if why == "preempted"));
+    std::assert_matches!(&audit.machines[1].end, End::Gone { why, .. } if why == "preempted");
     assert_eq!((audit.samples(), audit.ended), (14, None));
 }
 
@@ -177,7 +177,7 @@ fn a_new_leader_must_record_the_steps_that_its_predecessor_left_out() {
     assert_eq!(complete.proof, Verification::Holds { epochs: 2, samples_beyond: 4 });
     assert_close(complete.seconds(), [9.0, 1.0, 17.0, 16.5]);
     for incomplete in [4..4, 4..5, 5..6] {
-        assert!(matches!(take_over(incomplete).proof, Verification::Broken(_)));
+        std::assert_matches!(take_over(incomplete).proof, Verification::Broken(_));
     }
 }
 
@@ -245,7 +245,7 @@ fn a_failover_bills_only_the_surviving_machines() {
         builder.audit()
     };
     let audit = failover(&[1]);
-    assert!(matches!(audit.machines[2].end, End::Gone { handed_over: false, .. }));
+    std::assert_matches!(audit.machines[2].end, End::Gone { handed_over: false, .. });
     assert_close(audit.seconds(), [8.0, 1.0, 18.0, 6.5]);
     let audit = failover(&[1, 3]);
     assert_eq!((audit.parts.len(), audit.machines.len(), &audit.machines[2].end), (1, 3, &End::There));

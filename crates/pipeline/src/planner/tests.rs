@@ -373,7 +373,7 @@ fn stages_are_sized_for_the_workers_and_decisions_replay() {
     assert!(run_with(&[10]).2.starts_with("the model does not fit"));
     assert_eq!(run_with(&[10, 200]).1, Layout::new(1, 1));
     for (line, layout) in replay(&cloud.lines).unwrap() {
-        assert!(matches!(&line.event, Event::Decided { to, .. } if *to == layout.to_string()), "{line:?}");
+        std::assert_matches!(&line.event, Event::Decided { to, .. } if *to == layout.to_string(), "{line:?}");
     }
 }
 

@@ -31,7 +31,7 @@ fn a_failed_micro_batch_moves_to_another_worker_for_one_step() {
         simulation.run_until(&mut stream(seed, "retry", &[]), |_| false);
         assert!(simulation.full_replica.bits() == expected, "seed {seed}");
         let last_layout = simulation.events.iter().rfind(|event| matches!(event, Event::Layout { .. }));
-        assert!(matches!(last_layout, Some(Event::Layout { pipelines: 2, .. })), "seed {seed}");
+        std::assert_matches!(last_layout, Some(Event::Layout { pipelines: 2, .. }), "seed {seed}");
         retries += simulation.messages("retrying micro-batch 0 of step 4").len();
     }
     assert!(retries >= 5, "{retries}");

@@ -245,5 +245,5 @@ fn invalid_responses_are_poll_errors() {
     );
     // Nothing listens on a port that was just released.
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    assert!(matches!(poll(&format!("http://{unused}")), PollError::Unavailable(_)));
+    std::assert_matches!(poll(&format!("http://{unused}")), PollError::Unavailable(_));
 }

@@ -67,14 +67,14 @@ pub fn from_body(message: &Message) -> Result<Vec<Visit>> {
 }
 
 fn from_numbers(numbers: &[u64]) -> Vec<Visit> {
-    let visit = |n: &[u64]| Visit {
+    let visit = |n: &[u64; 5]| Visit {
         lane: n[0] as usize,
         row_block: n[1] as usize,
         lap: n[2],
         hop: n[3] as usize,
         merged: n[4],
     };
-    numbers.chunks_exact(5).map(visit).collect()
+    numbers.as_chunks().0.iter().map(visit).collect()
 }
 
 /// The header of a visit log. A run can replay the log only if all fields match.

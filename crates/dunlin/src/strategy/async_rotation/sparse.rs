@@ -171,9 +171,9 @@ impl AsyncRotation {
         }
         let Some((previous_worker, mut token)) = self.awaiting_fill.remove(&token_id) else { return };
         let features = self.fill_features(previous_worker, token_id);
-        for slot in 0..self.rotating.len() {
+        for (slot, values) in token.values.iter_mut().enumerate() {
             let Some((_, body)) = self.fills.remove(&(token_id, slot)) else { continue };
-            self.scatter((token_id, slot, &features), &body, &mut token.values[slot]);
+            self.scatter((token_id, slot, &features), &body, values);
         }
         self.enqueue(token_id, token);
     }

@@ -129,7 +129,7 @@ impl Rotation {
         let is_next = visits.all(|visit| *visit == clock || self.row_block(lane, *visit) != row_block);
         let rank = self.placement.owner(lane);
         let piece = self.senders(clock).into_iter().find(|(worker, _)| *worker == from && from != rank);
-        Some((slot, piece?.1)).filter(|_| is_absent && is_next)
+        (is_absent && is_next).then_some((slot, piece?.1))
     }
 
     /// Assembles a row block if all of its pieces have arrived.

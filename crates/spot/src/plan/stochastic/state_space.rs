@@ -457,11 +457,11 @@ fn add_scaled(sums: &mut [f64], factor: f64, values: &[f64]) {
 /// Returns the maximum of `a[i] + b[i]`, in chunks of eight so that it vectorizes.
 fn max_sum(a: &[f64], b: &[f64]) -> f64 {
     let max = |a: f64, b: f64| if a > b { a } else { b };
-    let (a, b) = (a.chunks_exact(8), b.chunks_exact(8));
-    let rest = a.remainder().iter().zip(b.remainder()).map(|(a, b)| a + b);
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
+    let rest = a_rest.iter().zip(b_rest).map(|(a, b)| a + b);
     let rest = rest.fold(f64::NEG_INFINITY, max);
     let mut best = [f64::NEG_INFINITY; 8];
-    for (a, b) in a.zip(b) {
+    for (a, b) in a.iter().zip(b) {
         for lane in 0..8 {
             best[lane] = max(a[lane] + b[lane], best[lane]);
         }
