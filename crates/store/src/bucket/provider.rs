@@ -133,8 +133,8 @@ impl Provider {
             RETRY
         };
         macro_rules! build {
-            ($builder:ty) => {{
-                let mut builder = <$builder>::new();
+            ($builder:expr) => {{
+                let mut builder = $builder;
                 for (name, value) in settings {
                     if let Ok(key) = name.to_ascii_lowercase().parse() {
                         builder = builder.with_config(key, value);
@@ -146,9 +146,10 @@ impl Provider {
             }};
         }
         let client = match self {
-            Provider::S3 => build!(AmazonS3Builder),
-            Provider::Gcs => build!(GoogleCloudStorageBuilder),
-            Provider::Azure => build!(MicrosoftAzureBuilder),
+            Provider::S3 => build!(AmazonS3Builder::new()),
+            // Batches need the JSON API, which emulators and proxies may lack. All other requests use the XML API.
+            Provider::Gcs => build!(GoogleCloudStorageBuilder::new().with_disable_bulk_delete(true)),
+            Provider::Azure => build!(MicrosoftAzureBuilder::new()),
         };
         client.map_err(|error| {
             let reason = match error {
