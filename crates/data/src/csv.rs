@@ -92,6 +92,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     if reader.schema.is_none_or(|schema| schema.header != Some(true)) {
         loaded.notes.understood.remarks.extend(layout.doubtful_header_warning(&sample));
     }
+    loaded.notes.understood.remarks.extend(layout.warning.clone());
     let training_units = reader.schema.map(|schema| &schema.subheader);
     let change = training_units
         .and_then(|units| subheader_warning((&layout.subheader, &file), (units, "the training data")));

@@ -11,8 +11,8 @@ use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
 pub(crate) use headers::{
-    FirstTable, Subheader, include_leading_rows, read_head, read_subheader, skip_header, subheader_warning,
-    without_byte_order_mark, without_repeated_header,
+    FirstTable, Subheader, find_repeated_header, include_leading_rows, read_head, read_subheader,
+    skip_header, subheader_warning, without_byte_order_mark,
 };
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};

@@ -491,12 +491,12 @@ fn finish(
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
     let unknown_share = notes.unknown_rows.max(notes.unknown_columns) as f64 / stats.rows as f64;
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
-        Some(Layout { mut schema, columns, warning, may_have_swapped_ids, .. }) => {
+        Some(Layout { mut schema, columns, warnings, may_have_swapped_ids, .. }) => {
             schema.decimal_comma = schema.decimal_comma.or(reader.inherited_decimal_comma(&stats.decimals));
             let [user, item, _] = columns.by_role;
             let order = (may_have_swapped_ids && unknown_share >= SUSPICIOUS_UNKNOWN_SHARE)
                 .then(|| format!("the columns have no known names, and are read as user={user},item={item}"));
-            (schema, columns.remark.or(order).into_iter().chain(warning).collect())
+            (schema, columns.remark.or(order).into_iter().chain(warnings).collect())
         }
         None => (Schema { header: Some(false), ..Schema::default() }, Vec::new()),
     };

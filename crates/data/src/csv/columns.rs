@@ -78,6 +78,8 @@ pub(super) struct Plan {
     pub(super) formats: Vec<NumberFormat>,
     /// Whether the decimal mark is a comma; `None` if neither the options nor the data determine it.
     pub(super) decimal_comma: Option<bool>,
+    /// Whether each column has fractions in the sampled rows. Empty if the decimal marks need no checks.
+    pub(super) has_fractions: Vec<bool>,
     /// Whether the label column was chosen by its position or contents.
     pub(super) is_label_guessed: bool,
     /// Whether the user declared the label categorical, so that every non-empty value is a class.
@@ -133,6 +135,17 @@ impl Plan {
         (&self.roles, &self.formats, self.decimal_comma)
             == (&other.roles, &other.formats, other.decimal_comma)
             && self.ambiguities().eq(other.ambiguities())
+    }
+
+    /// Returns whether a `field` of the column at `position` may be meant with the other decimal mark: if it groups
+    /// thousands in a column of fractions, or is in dollars and has a decimal comma.
+    pub(super) fn has_doubtful_mark(&self, position: usize, field: &str) -> bool {
+        self.has_fractions.get(position).is_some_and(|has_fractions| match self.column_decimals(position) {
+            Decimals::Comma if field.contains(',') && numbers::is_in_dollars(field) => true,
+            Decimals::Comma => *has_fractions && field.contains('.'),
+            Decimals::Point => *has_fractions && field.contains(','),
+            Decimals::Plain => false,
+        })
     }
 
     /// Parses a field of the numeric column at `position`.

@@ -5,8 +5,8 @@ use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
 use crate::multi_file::{
-    FirstTable, Subheader, include_leading_rows, read_subheader, without_byte_order_mark,
-    without_repeated_header,
+    FirstTable, Subheader, find_repeated_header, include_leading_rows, read_subheader,
+    without_byte_order_mark,
 };
 use crate::reader::Reader;
 use dunlin_error::Result;
@@ -19,6 +19,8 @@ use std::collections::HashSet;
 pub(super) struct Layout {
     pub(super) dialect: Dialect,
     pub(super) subheader: Subheader,
+    /// A warning about a first row that is read as data.
+    pub(super) warning: Option<String>,
     /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has
     /// none, so that a text column cannot change how the features are parsed.
     first_decimals: Decimals,
@@ -66,9 +68,7 @@ impl Layout {
             Some(dialect) => dialect,
             None => correct_for_text(sniff_with_schema(head, hints, reader)?, head, reader),
         };
-        let retried =
-            without_repeated_header(head, &dialect, reader).and_then(|head| sniff(&head, &hints).ok());
-        dialect = retried.filter(|retried| !retried.names.is_empty()).unwrap_or(dialect);
+        let warning = find_repeated_header(head, &mut dialect, reader, |head| Ok(sniff(head, &hints).ok()))?;
         include_leading_rows(head, &mut dialect, reader);
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
             Decimals::Comma
@@ -78,7 +78,7 @@ impl Layout {
         let subheader = read_subheader(head, &dialect);
         let rules = if reader.legacy_rules { Rules::LegacyText } else { Rules::Text };
         let first_decimals = first_decimals.unwrap_or(dialect.decimals);
-        Ok(Layout { dialect, subheader, first_decimals, hints, rules })
+        Ok(Layout { dialect, subheader, warning, first_decimals, hints, rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
@@ -87,6 +87,7 @@ impl Layout {
         Layout {
             dialect,
             subheader: Subheader::new(),
+            warning: None,
             first_decimals,
             hints: Hints::default(),
             rules: Rules::Typed,

@@ -172,10 +172,15 @@ impl DecimalEvidence {
     /// Returns a warning if a field such as `1.200` is ambiguous and no other field shows whether its mark
     /// groups thousands.
     pub(crate) fn thousands_warning(&self) -> Option<String> {
+        Some(format!("{}, use --decimal comma", self.describe_ambiguity(Decimals::Point)?))
+    }
+
+    /// Gives both values of an ambiguous field that is read with `decimals`, unless another field shows the mark.
+    pub(super) fn describe_ambiguity(&self, decimals: Decimals) -> Option<String> {
         let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
         let number = FormattedNumber::split(field)?;
-        let (point, comma) = (number.value(Decimals::Point)?, number.value(Decimals::Comma)?);
-        Some(format!("{field} is read as {point}; if it means {comma}, use --decimal comma"))
+        let other = if decimals == Decimals::Comma { Decimals::Point } else { Decimals::Comma };
+        Some(format!("{field} is read as {}; if it means {}", number.value(decimals)?, number.value(other)?))
     }
 
     /// Returns whether the decimal mark is a comma, or `None` if the evidence is absent or contradictory.

@@ -34,6 +34,8 @@ pub(super) struct ParseStats {
     pub(super) rounded_categories: BTreeMap<usize, String>,
     /// The evidence of numbers with a point, if the plan has no decimal mark.
     pub(super) late_decimals: DecimalEvidence,
+    /// The evidence of the numbers for which [`Plan::has_doubtful_mark`] holds, by column position.
+    pub(super) doubtful_marks: BTreeMap<usize, DecimalEvidence>,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.
     pub(super) footnotes: u64,
@@ -69,6 +71,9 @@ impl ParseStats {
         self.rounded_categories =
             next.rounded_categories.into_iter().chain(self.rounded_categories).collect();
         self.late_decimals.merge(&next.late_decimals);
+        for (position, evidence) in &next.doubtful_marks {
+            self.doubtful_marks.entry(*position).or_default().merge(evidence);
+        }
         self.repeated_headers += next.repeated_headers;
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
@@ -120,6 +125,13 @@ impl ParseStats {
             warnings.push(format!("column {:?}: text counts as missing in {values}", column(position)));
         }
         warnings.extend(self.late_decimals.thousands_warning());
+        warnings.extend(self.doubtful_marks.iter().filter_map(|(position, evidence)| {
+            let ambiguity = evidence.describe_ambiguity(plan.column_decimals(*position))?;
+            Some(format!(
+                "column {:?}: {ambiguity}, write it in the format of the other numbers",
+                column(position)
+            ))
+        }));
         for (index, value) in &self.rounded_categories {
             warnings.push(format!(
                 "column {:?}: categories such as {value} are floating-point numbers that may have been rounded, which \

@@ -229,6 +229,15 @@ impl<'a> RowParser<'a> {
         }
     }
 
+    fn record_doubtful_mark(&mut self, position: usize, field: &str) {
+        if self.plan.has_doubtful_mark(position, field) {
+            let evidence = self.stats.doubtful_marks.entry(position).or_default();
+            if !evidence.point && !evidence.comma {
+                evidence.add(field);
+            }
+        }
+    }
+
     /// Records whether the `first` value of a row marks it as a row of totals.
     fn record_first_value(&mut self, first: &[u8]) {
         let label = TOTAL_ROW_LABELS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
@@ -485,6 +494,7 @@ impl RowParser<'_> {
     fn parse_number(&mut self, position: usize, field: &str) -> ParseResult<Option<f64>> {
         let value = self.plan.number(position, field);
         if value.is_some() {
+            self.record_doubtful_mark(position, field);
             return Ok(value);
         }
         if is_missing(field) {
@@ -595,6 +605,7 @@ impl RowParser<'_> {
     fn parse_row_weight(&mut self, position: usize, field: &str) -> ParseResult<()> {
         self.is_dropped |= is_missing(field) && self.missing != Missing::Refuse;
         if !self.is_dropped {
+            self.record_doubtful_mark(position, field);
             self.weight = Some(parse_weight(
                 field.as_bytes(),
                 self.plan.column_decimals(position),

@@ -2,7 +2,7 @@
 
 use crate::container::is_columnar;
 use crate::input::{BYTE_ORDER_MARK, Input};
-use crate::messages::count_with_noun;
+use crate::messages::{count_with_noun, join_truncated};
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
@@ -201,9 +201,32 @@ pub(crate) fn without_byte_order_mark(mut line: &[u8], legacy_rules: bool) -> &[
     line
 }
 
-/// Returns `head` without the copies of its first row, if `dialect` has no header and there are a few of them. The
-/// copies in concatenated files make a header look like data.
-pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Reader) -> Option<String> {
+/// Gives `dialect` the header that `detect` finds in `head` without the copies of its first row. The copies in concatenated
+/// files make a header look like data. Returns a warning if the row remains data, but may be a header.
+pub(crate) fn find_repeated_header<E>(
+    head: &str,
+    dialect: &mut Dialect,
+    reader: Reader,
+    detect: impl FnOnce(&str) -> std::result::Result<Option<Dialect>, E>,
+) -> std::result::Result<Option<String>, E> {
+    let Some((head, are_adjacent)) = without_copies_of_first_row(head, dialect, reader) else {
+        return Ok(None);
+    };
+    let Some(retried) = detect(&head)?.filter(|retried| !retried.names.is_empty()) else { return Ok(None) };
+    // Adjacent copies come from files without rows, but also from a double click.
+    if are_adjacent {
+        return Ok(Some(format!(
+            "the first row ({}) is repeated, and is read as data; use --header yes if it is a header, or confirm with --header no",
+            join_truncated(retried.names.into_iter())
+        )));
+    }
+    *dialect = retried;
+    Ok(None)
+}
+
+/// Returns `head` without the copies of its first row, if `dialect` has no header and there are a few of them, and
+/// whether they all follow that row directly.
+fn without_copies_of_first_row(head: &str, dialect: &Dialect, reader: Reader) -> Option<(String, bool)> {
     let is_decided = !dialect.names.is_empty()
         || reader.options.header.is_some()
         || reader.schema.is_some_and(|schema| schema.header == Some(false));
@@ -216,9 +239,8 @@ pub(crate) fn without_repeated_header(head: &str, dialect: &Dialect, reader: Rea
     let (complete, others) = (parts.split_last()?.1, parts.concat());
     let is_rare = complete.len() * MIN_ROWS_PER_HEADER <= others.len()
         || complete.len() < BTreeSet::from_iter(&others).len();
-    // A row that is only repeated at once, as after a double click, is data.
-    let is_header = is_rare && complete.iter().any(|part| !part.is_empty());
-    is_header.then(|| [start, &others].concat().join("\n") + "\n")
+    let are_adjacent = complete.iter().all(|part| part.is_empty());
+    (is_rare && !complete.is_empty()).then(|| ([start, &others].concat().join("\n") + "\n", are_adjacent))
 }
 
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.

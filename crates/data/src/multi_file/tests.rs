@@ -200,9 +200,21 @@ fn concatenated_files_keep_their_header() {
         let names = read(clicks(header), &implicit);
         assert_eq!((names.rows.len(), names.columns.len()), (20, 7));
     }
-    let directory = TestDir::with_files(&[("clicks.csv", &clicks("ann,tea\nann,tea"))]);
+    let directory = TestDir::with_files(&[
+        ("clicks.csv", &clicks("ann,tea\nann,tea")),
+        ("table.csv", &table("label,size\nlabel,size")),
+    ]);
     let (data, _) = read_with_notes(&directory.path("clicks.csv"), &implicit, None).unwrap();
     assert_eq!(data.shape.entries, 52, "a double click is not a header");
+    let by_position = ReadOptions { categorical: vec!["0".into()], ..labeled.clone() };
+    for (name, options) in [("clicks.csv", &implicit), ("table.csv", &by_position)] {
+        let warnings = |header| {
+            let options = ReadOptions { header, ..options.clone() };
+            read_with_notes(&directory.path(name), &options, None).unwrap().1.warnings().concat()
+        };
+        assert!(warnings(None).contains("is repeated, and is read as data"), "{name}");
+        assert_eq!([warnings(Some(false)), warnings(Some(true))], ["", "skipped 1 repeated header"]);
+    }
     let (long, short) = (clicks("item,user"), "item,user\ni0,u0\ni1,u2\ni1,u3\n");
     for (parts, shape) in
         [([&long, short, &long], (20, 7)), ([short, &long, ""], (20, 7)), ([short; 3], (3, 2))]
@@ -272,6 +284,28 @@ fn amounts_whose_mark_is_unusual_for_their_currency_are_reported() {
     assert!(warnings(dollars).contains("$1,060 is read as 1.06; if it means 1060"));
     for clear in [dollars.replace("$480", "$4,8"), dollars.replace(";1,", ";1.").replace("\n1,", "\n1.")] {
         assert!(!warnings(&clear).contains("if it means"), "{clear}");
+    }
+}
+
+#[test]
+fn a_doubtful_mark_is_reported_in_any_row_of_any_part() {
+    let warnings = |first: &str, last: &str, decimal_comma| {
+        let part = |last: &str| format!("x;y;label\n{}{last};1\n", format!("{first};0\n").repeat(20_000));
+        let directory = TestDir::with_files(&[("0.csv", &part(first)), ("1.csv", &part(last))]);
+        let options = ReadOptions { decimal_comma, ..one_block() };
+        read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat()
+    };
+    for (first, last, expected) in [
+        ("2.5;1.5", "1,250;1.5", r#"column "x": 1,250 is read as 1250; if it means 1.25,"#),
+        ("2,5;1,5", "2,5;1.250", r#"column "y": 1.250 is read as 1250; if it means 1.25,"#),
+        ("$480;1,5", "$1,250;1,5", r#"column "x": $1,250 is read as 1.25; if it means 1250,"#),
+    ] {
+        assert!(warnings(first, last, None).contains(expected), "{last}");
+        assert!(!warnings(first, last, Some(first.contains(','))).contains("if it means"), "{last}");
+    }
+    // Whole numbers are often grouped, and a number with both marks shows the format.
+    for (first, last) in [("480;1.5", "1,250;1.5"), ("2.5;1.5", "1,250;1.5;0\n1,250.5;1.5")] {
+        assert_eq!(warnings(first, last, None), "", "{last}");
     }
 }
 

@@ -11,7 +11,7 @@ use crate::collective::Group;
 use crate::column_lookup::by_name_or_position;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
-use crate::multi_file::{include_leading_rows, without_repeated_header};
+use crate::multi_file::{find_repeated_header, include_leading_rows};
 use crate::reader::{Purpose, Reader};
 use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, rows, sniff};
@@ -25,7 +25,7 @@ pub(super) struct Layout {
     /// The hints for detecting the dialect of the remaining files of a dataset.
     pub(super) hints: Hints,
     pub(super) schema: Schema,
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<String>,
     pub(super) may_have_swapped_ids: bool,
 }
 
@@ -42,14 +42,15 @@ impl Layout {
             dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         }
         let mut dialect = dialect.map_err(|ambiguity| input.file_error(ambiguity))?;
-        if let Some(head) = without_repeated_header(head, &dialect, reader) {
-            let retried = detect_dialect(&head, hints, (reader, group), training_schema)?;
-            dialect = retried.ok().filter(|retried| !retried.names.is_empty()).unwrap_or(dialect);
-        }
+        let warning = find_repeated_header(head, &mut dialect, reader, |head| {
+            detect_dialect(head, hints, (reader, group), training_schema).map(|retried| retried.ok())
+        })?;
         include_leading_rows(head, &mut dialect, reader);
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        Layout::from_sample(input.name(), dialect, &sample, hints, (reader, group))
+        let mut layout = Layout::from_sample(input.name(), dialect, &sample, hints, (reader, group))?;
+        layout.warnings.extend(warning);
+        Ok(layout)
     }
 
     /// Chooses the columns and the number format of a table that starts with the rows in `sample`.
@@ -106,7 +107,14 @@ impl Layout {
         if let Some(parent) = reader.parent_schema().filter(|_| dialect.names.is_empty()) {
             inherit_column_names(&mut schema, parent);
         }
-        Ok(Layout { dialect, columns, hints, schema, warning, may_have_swapped_ids })
+        Ok(Layout {
+            dialect,
+            columns,
+            hints,
+            schema,
+            warnings: Vec::from_iter(warning),
+            may_have_swapped_ids,
+        })
     }
 }
 

@@ -111,8 +111,14 @@ impl Columns<'_> {
         self.check_ambiguous_number(plan, &evidence);
         if let Some(table_has_comma) = plan.decimal_comma.filter(|_| allows_column_marks) {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
-            plan.remarks
-                .extend(undecided.iter().find_map(|position| dollars_warning(plan, *position, profile)));
+        }
+        if allows_column_marks {
+            let has_fractions = |position| {
+                self.values(position)
+                    .filter_map(|field| plan.number(position, field))
+                    .any(|value| value.fract() != 0.0)
+            };
+            plan.has_fractions = (0..plan.roles.len()).map(has_fractions).collect();
         }
     }
 
@@ -216,14 +222,4 @@ impl Columns<'_> {
             Some(_) => {}
         }
     }
-}
-
-/// Returns a warning if the column at `position` has amounts such as `$1,060`, and only other columns show a decimal comma.
-fn dollars_warning(plan: &Plan, position: usize, profile: &Profile) -> Option<String> {
-    let evidence = &profile.columns[position].decimals;
-    let field = evidence.ambiguous.as_ref().filter(|field| is_in_dollars(field) && field.contains(','))?;
-    let value = plan.number(position, field)?;
-    let grouped = FormattedNumber::split(field)?.value(Decimals::Point)?;
-    (value != grouped && !evidence.comma)
-        .then(|| format!("{field} is read as {value}; if it means {grouped}, remove its comma"))
 }

@@ -334,6 +334,7 @@ impl<'a> BatchParser<'a> {
             #[inline(always)]
             |cell| {
                 let value = match cell {
+                    Cell::Text(text) if plan.has_doubtful_mark(position, text) => f64::NAN,
                     Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
                     _ if has_unit => f64::NAN,
                     Cell::Single(value) if uses_decimals => widen_via_decimal(value, buffer),
