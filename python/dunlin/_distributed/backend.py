@@ -40,6 +40,7 @@ from .process_group import NAME, ElasticProcessGroup, completed, is_called_from,
 from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
+_REPLICATE_MODULE = "torch.distributed._composable.replicate"
 #: The methods with which PEFT computes frozen weights from adapters. Those are never averaged, so the adapters must be
 #: first. `merge_and_unload` may replace other layers before it calls the `merge` of a layer. The function
 #: `convert_to_lora` calls `supports_lora_conversion` before it reads any weight.
@@ -63,6 +64,8 @@ class Backend:
         #: Under local SGD: the models that still broadcast their buffers in every forward pass.
         self._new_models = WeakSet[DistributedDataParallel]()
         self._model_count = 0
+        #: The model behind each wrapper that the composable `replicate` has created for a list of its parameters.
+        self._replicated = WeakKeyDictionary[DistributedDataParallel, Callable[[], nn.Module | None]]()
         self._watches_accelerate = False
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
@@ -141,8 +144,8 @@ class Backend:
 
     def _new_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
-        ranks = arguments.get("ranks")
-        if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
+        ranks, arrange = arguments.get("ranks"), sorted if arguments.get("sort_ranks", True) else list
+        if ranks is not None and arrange(ranks) != list(range(dist.get_world_size())):
             unsupported(f"a subgroup, here of ranks {list(ranks)},")
         group = original(backend=NAME)
         group.timeout = arguments.get("timeout")
@@ -175,7 +178,9 @@ class Backend:
         if self._local_sgd is not None:  # DDP overwrites any layers of earlier models with those of rank 0.
             self._local_sgd.synchronize()
         original(ddp, *args, **kwargs)
-        job, model = self.job, ddp.module
+        if (caller := sys._getframe(2)).f_globals.get("__name__") == _REPLICATE_MODULE:
+            self._adopt_replicated(ddp, caller.f_locals["module"])
+        job, model = self.job, self._model_of(ddp)
         for name, parameter in model.named_parameters():
             if name in ddp.parameters_to_ignore and parameter.requires_grad:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
@@ -194,6 +199,19 @@ class Backend:
             compression = Compression(job, ddp)
             self._compressions.add(compression)
             _register_hook(ddp, compression.reduce_bucket)
+
+    def _adopt_replicated(self, ddp: Any, model: nn.Module) -> None:
+        """Treat `ddp`, which `replicate` has created and whose `forward` never runs, as a wrapper of `model`."""
+        ignored = set(model.parameters()).difference(ddp.parameters())
+        if self._settings.options.interval and any(parameter.requires_grad for parameter in ignored):
+            unsupported("replicate() with trainable parameters in ignored_modules")
+        self._replicated[ddp] = ref(model)
+        setattr(ddp, _buffer_option(ddp), False)  # It has none of the model's buffers.
+        _call_before(ddp, "_pre_forward", partial(self._before_forward, ddp))
+
+    def _model_of(self, ddp: Any) -> nn.Module:
+        model = self._replicated[ddp]() if ddp in self._replicated else None
+        return ddp.module if model is None else model
 
     def _watch_accelerate(self) -> None:
         """Wrap the function behind ``Accelerator.load_state``, if the script has imported it."""
@@ -246,16 +264,17 @@ class Backend:
         return int(source)
 
     def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
+        model = self._model_of(ddp)
         if self._local_sgd is not None:
-            self._local_sgd.write_average(ddp.module)
+            self._local_sgd.write_average(model)
         if not self.job.has_left and torch.is_grad_enabled():
-            self.job.training.count_batch((args, kwargs), ddp.dim, is_training=ddp.module.training)
-            if self._local_sgd is not None and ddp.module.training:
-                self._local_sgd.before_forward(ddp.module)
+            self.job.training.count_batch((args, kwargs), ddp.dim, is_training=model.training)
+            if self._local_sgd is not None and model.training:
+                self._local_sgd.before_forward(model)
 
     def _after_forward(self, ddp: Any, output: Any) -> None:
         if self._local_sgd is not None:
-            self._local_sgd.await_backward(ddp.module, output)
+            self._local_sgd.await_backward(self._model_of(ddp), output)
 
     def _before_use(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
         if self._local_sgd is not None:

@@ -24,7 +24,7 @@ from dunlin._distributed.connection import connect
 from dunlin._distributed.job import JobFailed
 from dunlin._distributed.settings import Settings
 from dunlin._parallel.group import Group
-from join_support import assert_identical, await_all_ranks, launch, launcher_rank, mlp, sgd, train
+from join_support import assert_identical, await_all_ranks, die, launch, launcher_rank, mlp, sgd, train
 from test_distributed_backend import (
     batch,
     in_group,
@@ -36,6 +36,8 @@ from test_distributed_backend import (
 )
 from torch import nn
 from torch.distributed import _functional_collectives
+from torch.distributed._composable import replicate
+from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import update_bn
 
@@ -454,3 +456,42 @@ def test_a_swap_is_not_taken_for_a_constraint_because_of_one_earlier_load():
 def test_a_swap_that_was_taken_for_a_constraint_is_reported():
     for _, message in launch(in_group, Settings("local:4"), swap_one_weight_after_changes_in, {0, 3}):
         assert "changed parameter 0.weight after the last optimizer step" in message
+
+
+def train_and_save(wrap, steps=6):
+    model = wrap(network := mlp())
+    train(model, sgd(model), map(batch, range(steps)))
+    return {name: value.clone() for name, value in network.state_dict().items()}
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "local:4", "diloco:4"])
+def test_replicate_gives_the_result_of_ddp(strategy):
+    expected = launch(in_group, Settings(strategy), train_and_save, DistributedDataParallel)
+    assert_identical(expected + launch(in_group, Settings(strategy), train_and_save, replicate))
+
+
+def kill_rank_0_with_replicate():
+    model = replicate(mlp(nn.BatchNorm1d(16)))
+    optimizer = sgd(model)
+    train(model, optimizer, map(batch, range(3)))
+    await_all_ranks()
+    if launcher_rank() == 0:
+        die()
+    train(model, optimizer, [batch(3)])
+
+
+def test_the_saved_state_of_replicate_has_the_names_and_buffers_of_the_model(tmp_path):
+    launch(in_group, Settings(state_dir=tmp_path), kill_rank_0_with_replicate, may_fail=True)
+    (state,) = map(torch.load, tmp_path.iterdir())
+    assert list(state["models"][0]) == list(mlp(nn.BatchNorm1d(16)).state_dict())
+
+
+def load_on_rank_0():
+    model = DistributedDataParallel(mlp(), process_group=dist.new_group([1, 0]))
+    state = {name: value + 1 for name, value in mlp().state_dict().items()} if dist.get_rank() == 0 else {}
+    set_model_state_dict(model, state, options=StateDictOptions(full_state_dict=True, broadcast_from_rank0=True))
+    return parameters(model)
+
+
+def test_a_checkpoint_is_broadcast_from_rank_0():
+    assert_identical(launch(in_group, Settings(), load_on_rank_0) + launch(in_group, None, load_on_rank_0))
