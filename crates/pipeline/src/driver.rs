@@ -211,6 +211,8 @@ pub fn run_tensor_leader(
         }
     }
     let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
+    // Workers exit on these messages. Until the final checkpoint exists, a new leader needs their state.
+    let mut dismissals = Vec::new();
     let mut train = || -> Result<u64> {
         loop {
             let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
@@ -222,6 +224,9 @@ pub fn run_tensor_leader(
             // Record a commit in the ledger before any worker learns of it.
             let events = std::mem::take(&mut node.leader.events);
             events.iter().try_for_each(|event| recorder.write(hooks, event.clone())).and(poll_result)?;
+            let is_dismissal =
+                |envelope: &mut Envelope| matches!(envelope.header, PipelineMessage::Finished { .. });
+            dismissals.extend(node.outbox.extract_if(.., is_dismissal));
             send_all(endpoint.as_ref(), &mut node.outbox);
             if let Some(store) = &mut node.full_replica.store {
                 let has_ended = node.leader.is_finished();
@@ -250,20 +255,23 @@ pub fn run_tensor_leader(
             let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
         }
     }
-    let mut wrap_up = || -> Result<()> {
-        if let Some(writer) = &mut writer {
-            // Ignore an error of the pending write, because the final checkpoint supersedes it.
-            let _ = writer.take_result(true);
-            let progress = node.full_replica.full_model_progress(spec.layers);
-            let is_worth_saving =
-                |(steps, _): &Progress| outcome.is_ok() || (node.leader.has_given_up() && *steps > 0);
-            if let Some(progress) = progress.filter(is_worth_saving) {
-                writer.save(spec, progress, model, now())?;
-            }
-            // A failure is not fatal, because the caller still has the trained model.
-            let saved_event = checkpoint_event(writer.take_result(true), "")?;
-            saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+    let saved = writer.as_mut().map_or(Ok(()), |writer| {
+        // Ignore an error of the pending write, because the final checkpoint supersedes it.
+        let _ = writer.take_result(true);
+        let progress = node.full_replica.full_model_progress(spec.layers);
+        let is_worth_saving =
+            |(steps, _): &Progress| outcome.is_ok() || (node.leader.has_given_up() && *steps > 0);
+        if let Some(progress) = progress.filter(is_worth_saving) {
+            writer.save(spec, progress, model, now())?;
         }
+        // A failure is not fatal, because the caller still has the trained model.
+        let saved_event = checkpoint_event(writer.take_result(true), "")?;
+        saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))
+    });
+    if outcome.is_ok() && !saved.as_ref().is_err_and(Error::is_deposed) {
+        send_all(endpoint.as_ref(), &mut dismissals);
+    }
+    let wrapped_up = saved.and_then(|()| {
         if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)
             && !node.leader.has_resigned()
         {
@@ -275,8 +283,7 @@ pub fn run_tensor_leader(
             recorder.write(hooks, deadline_summary(deadline))?;
         }
         recorder.finish(hooks)
-    };
-    let wrapped_up = wrap_up();
+    });
     outcome.and_then(|steps| wrapped_up.map(|()| Some(steps)))
 }
 

@@ -6,11 +6,12 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from dunlin import spot
+from dunlin._spot.replica import Replica
 from fork_server import forking_python
 from ports import reserve_ports
 from spot_support import classifier, launch
@@ -19,10 +20,8 @@ from spot_support import classifier, launch
 def train(directory, stop_step, **options):
     program = classifier()
     settings = {"optimizer": program.optimizer, "global_batch": 12, "steps": 8, "out": directory / "run", **options}
-    callbacks = [lambda progress: progress.step == stop_step]
-    result = spot.train(
-        program.model, program.loss, program.data, validation=program.data, callbacks=callbacks, **settings
-    )
+    settings.setdefault("callbacks", [lambda progress: progress.step == stop_step])
+    result = spot.train(program.model, program.loss, program.data, validation=program.data, **settings)
     weights = [weight.tolist() for weight in program.model.parameters()]
     return [result.steps, result.validation_losses[result.steps], weights]
 
@@ -39,6 +38,25 @@ def main(directory, ending, stop_step):
         wait_for(directory / "signaled")
         assert not (directory / "signaled").read_text(), "the save has failed"
     (directory / "saved").touch()
+
+
+def fail_in_checkpoint(directory):
+    """Trains and prints the result. The first machine supplies no worker, and fails in the final checkpoint."""
+    if os.environ["MACHINE"] != "first":
+        return print(json.dumps(train(directory, 0, stages=1)))
+    if os.environ["DUNLIN_SPOT_ROLE"] == "work":
+        return wait_for(directory / "failed")
+    steps, serialize = [], Replica.serialize
+
+    def serialize_or_fail(replica, index):
+        if len(steps) == 8:
+            os.kill(os.getppid(), signal.SIGKILL)
+            (directory / "failed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return serialize(replica, index)
+
+    Replica.serialize = serialize_or_fail
+    return train(directory, 0, stages=1, callbacks=[steps.append])
 
 
 def wait_for(path):
@@ -86,20 +104,41 @@ def test_sigterm_lets_a_finished_script_save(tmp_path, flags, stop_step):
     assert (tmp_path / "saved").exists()
 
 
-@pytest.mark.parametrize("failure", ["", "machine", "script"])
-def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failure):
-    def start(port):
-        flags = [f"--coordinator=file://{tmp_path}/election", f"--listen=127.0.0.1:{port}"]
-        script = [sys.executable, __file__, tmp_path, "wait", "0"]
+@contextmanager
+def two_machines(directory, ending):
+    """Starts the launchers of the leader's machine and of another one."""
+
+    def start(port, machine):
+        flags = [f"--coordinator=file://{directory}/election", f"--listen=127.0.0.1:{port}"]
+        script = [sys.executable, __file__, directory, ending, "0"]
         command = ["dunlin", "spot", "run", "--workers=1", *flags, "--", *script]
-        launcher = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        launcher = stack.enter_context(
+            subprocess.Popen(command, env=os.environ | {"MACHINE": machine}, text=True, **pipes)
+        )
         stack.callback(launcher.kill)
         return launcher
 
     with reserve_ports(2) as ports, ExitStack() as stack:
-        leader = start(ports[0])
+        leader = start(ports[0], "first")
         assert any("this machine leads" in line for line in leader.stderr)
-        other = start(ports[1])
+        yield leader, start(ports[1], "second")
+
+
+def test_another_machine_finishes_a_run_whose_leader_fails_in_the_final_checkpoint(tmp_path):
+    with two_machines(tmp_path, "checkpoint") as (_, other):
+        result, log = other.communicate(timeout=120)
+    assert other.returncode == 0, log
+    assert (tmp_path / "failed").exists()
+    lines = map(json.loads, (tmp_path / "run" / "ledger.jsonl").read_text().splitlines())
+    # The worker has not been told that the last step was committed, so only that one is repeated.
+    assert [line["step"] for line in lines if line["event"] == "step"] == [*range(8), 7]
+    assert json.loads(result) == train(tmp_path / "alone", 0)
+
+
+@pytest.mark.parametrize("failure", ["", "machine", "script"])
+def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failure):
+    with two_machines(tmp_path, "wait") as (leader, other):
         assert any("waiting for the leader's script" in line for line in other.stderr)
         if failure == "machine":
             leader.kill()
@@ -112,4 +151,7 @@ def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failur
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
+    if sys.argv[2] == "checkpoint":
+        fail_in_checkpoint(Path(sys.argv[1]))
+    else:
+        main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
