@@ -83,6 +83,8 @@ class Reader:
     label_name: str | None = None
     #: Whether the model has hashed features, which `columns` omits.
     is_hashed: bool = False
+    #: Whether the training data had durations or periods, with which the table reader compares new columns.
+    has_time_units: bool = False
     #: The columns that the model reads as categories or words.
     text_columns: tuple[str, ...] = ()
 
@@ -112,6 +114,7 @@ class Reader:
     def use_names_of(self, core: _core.Trained) -> None:
         """Adopts the names of a trained model."""
         self.label_values = self.label_values or _label_types.restore(core.class_names(), core.label_type())
+        self.has_time_units = core.has_time_units()
         self.use_names(
             core.row_names(),
             core.column_names(),
@@ -187,7 +190,8 @@ class Reader:
             features = counts(self._reorder_word_columns(rows))
         else:
             contains_labels = needs_labels and labels is None and column_names(rows)
-            needs_reader = options or self.table_columns or contains_labels or (self.is_hashed and column_names(rows))
+            needs_types = (self.is_hashed or self.has_time_units) and column_names(rows)
+            needs_reader = options or self.table_columns or contains_labels or needs_types
             features = None if needs_reader else _tables.numeric_matrix(rows, self.columns)
         if features is None:
             return None
@@ -364,8 +368,14 @@ def _split_labels_and_weights(data: Any) -> tuple[Any, Any, Any]:
 
 
 def _table(name: str, columns: list[Column], flags: _core.Flags, label_type: str | None = None) -> _core.Table:
-    converted, has_strings = [column.to_core() for column in columns], [column.has_strings() for column in columns]
-    return {"name": name, "columns": converted, "has_strings": has_strings, "label_type": label_type, "flags": flags}
+    return {
+        "name": name,
+        "columns": [column.to_core() for column in columns],
+        "has_strings": [column.has_strings() for column in columns],
+        "has_durations": [column.has_durations() for column in columns],
+        "label_type": label_type,
+        "flags": flags,
+    }
 
 
 def _check_labels(labels: Column, table: list[Column] | None = None) -> None:

@@ -161,6 +161,10 @@ class Column:
         """Returns whether all values are strings."""
         return self.distinct is not None and all(isinstance(value, str) for value in self.distinct)
 
+    def has_durations(self) -> bool:
+        """Returns whether the column has values, and all of them are durations."""
+        return bool(self.distinct) and all(isinstance(value, datetime.timedelta) for value in self.distinct or ())
+
     def has_missing(self) -> bool:
         """Returns whether a value or an element of a list is missing."""
         return len(self.missing_rows()) > 0 or (self.elements is not None and bool(np.isnan(self.elements).any()))

@@ -369,6 +369,8 @@ def test_csv_output_has_the_columns_of_parquet_output(tmp_path, flags):
 @pytest.mark.parametrize("unit", ["ms", "us", "ns"])
 def test_pandas_parses_timestamps_that_are_copied_as_ids(tmp_path, unit, zone):
     times = pd.Timestamp("2020-01-01", tz=zone) + pd.to_timedelta([0, 3_600_000, 1500, 86_400_000], "ms")
+    if unit == "ns":
+        times += pd.to_timedelta([0, 1, 0, 0], "ns")
     pd.DataFrame({"time": times.as_unit(unit), "label": [0, 1, 0, 1], "x": range(4)}).to_parquet(tmp_path / "rows")
     run_cli("train", "logistic", "--train", tmp_path / "rows", "--ignore=time", "--out", tmp_path / "run")
     run_cli("predict", tmp_path / "run", tmp_path / "rows", "--id-columns=time", "--output", tmp_path / "out.csv")
@@ -504,3 +506,99 @@ def test_a_key_that_polars_also_stores_in_the_files_is_neither_the_label_nor_a_c
         pl.from_pandas(frame).write_parquet(paths[1], partition_by="shard")
         expected, found = (dunlin.train(model, path).metrics for path in paths)
         assert found == expected
+
+
+def cli_messages(*arguments):
+    """Returns the exit code and the standard error of a command."""
+    result = subprocess.run(["dunlin", *map(str, arguments)], capture_output=True, text=True, check=False)
+    return result.returncode, result.stderr
+
+
+def test_new_data_whose_times_may_have_another_unit_gives_a_warning(tmp_path):
+    days = pd.Series(pd.date_range("2024-01-01", periods=90))
+    waits = days - days[0]
+    columns = {
+        "durations in seconds": waits,
+        "plain numbers": waits.astype("int64"),
+        "periods of frequency M": days.dt.to_period("M"),
+        "periods of frequency D": days.dt.to_period("D"),
+    }
+    for name, column in columns.items():
+        pd.DataFrame({"x": column, "label": days.index % 2}).to_parquet(tmp_path / name)
+    for trained in columns:
+        run_cli("train", "logistic", "--train", tmp_path / trained, "--out", tmp_path / f"run {trained}")
+        for found in columns:
+            code, messages = cli_messages("predict", tmp_path / f"run {trained}", tmp_path / found)
+            expected = f'column "x" has {found}, but the model was trained on {trained};'
+            assert (code, expected in messages) == (0, found != trained), messages
+    parts = [tmp_path / name for name in columns if "periods" in name]
+    code, messages = cli_messages("train", "logistic", "--train", parts[0], "--train", parts[1])
+    assert code == 2
+    assert "has periods of frequency D, but periods of frequency M in the earlier files" in messages
+
+
+def test_the_durations_of_a_data_frame_match_those_of_a_file(tmp_path):
+    frame = pd.DataFrame({"x": pd.to_timedelta(range(40), "min"), "label": np.arange(40) // 20})
+    frame.to_parquet(tmp_path / "rows")
+    for training_data in (frame, tmp_path / "rows"):
+        model = dunlin.train("logistic", training_data, label="label", epochs=50)
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            np.testing.assert_array_equal(model.predict(frame), model.predict(tmp_path / "rows"))
+        with pytest.warns(UserWarning, match="has plain numbers, but the model was trained on durations"):
+            model.predict(frame.astype("int64"))
+    model = dunlin.train("logistic", (frame[["x"]].astype("int64"), frame["label"]))
+    with pytest.warns(UserWarning, match="has durations in seconds, but the model was trained on plain numbers"):
+        model.predict(frame[["x"]])
+
+
+@pytest.mark.parametrize("is_index", [True, False])
+def test_an_index_or_a_directory_key_does_not_get_a_role_by_its_position(tmp_path, is_index):
+    rows = pd.DataFrame({"shopper": np.arange(60) % 6, "page": np.arange(60) % 20, "n": np.arange(60) % 3 + 1})
+    if is_index:
+        rows.set_index(["shopper", "page"]).to_parquet(tmp_path / "rows")
+    else:
+        rows.to_parquet(tmp_path / "rows", partition_cols=["page"])
+    train = "train", "implicit", "--train", tmp_path / "rows", "--epochs=1"
+    code, messages = cli_messages(*train)
+    assert (code, "is an index or a directory key" in messages) == (2, True), messages
+    assert "6 users, 20 items" in cli_messages(*train, "--columns=user=shopper,item=page,rating=n")[1]
+
+
+@pytest.mark.parametrize("flags", [[], ["--hash-bits=8"]])
+@pytest.mark.parametrize("write", [pd.DataFrame.to_parquet, lambda frame, path: frame.to_csv(path, index=False)])
+def test_negative_zero_is_the_category_zero(tmp_path, write, flags):
+    frame = pd.DataFrame({"x": [0.0, -0.0, 1.0, 1.0] * 10, "label": [1, 1, 0, 0] * 10})
+    for name, rows in {"signed": frame, "unsigned": frame.abs()}.items():
+        write(rows, tmp_path / name)
+        run_cli(
+            "train",
+            "logistic",
+            "--train",
+            tmp_path / name,
+            "--categorical=x",
+            *flags,
+            "--out",
+            tmp_path / f"{name}-run",
+        )
+    predictions = {
+        run_cli("predict", tmp_path / f"{run}-run", tmp_path / data, "--json")
+        for run in ("signed", "unsigned")
+        for data in ("signed", "unsigned")
+    }
+    assert len(predictions) == 1
+
+
+def test_a_timestamp_is_copied_in_the_same_form_from_any_part(tmp_path):
+    times = pd.to_datetime(["2024-01-01 00:00:00", "2024-01-01 10:00:00.25"], format="ISO8601")
+    (tmp_path / "rows").mkdir()
+    for unit in ("ms", "ns"):
+        frame = pd.DataFrame({"id": times.as_unit(unit), "x": [0.5, 1.5], "label": [0, 1]})
+        frame.to_parquet(tmp_path / "rows" / f"{unit}.parquet")
+    assert copied_ids(tmp_path / "rows", tmp_path) == ["2024-01-01 00:00:00.000000", "2024-01-01 10:00:00.250000"] * 2
+
+
+def test_128_bit_integers_are_not_reported_as_damage(tmp_path):
+    pl.DataFrame({"id": pl.Series([1, 2], dtype=pl.Int128), "label": [0, 1]}).write_parquet(tmp_path / "rows")
+    code, messages = cli_messages("train", "logistic", "--train", tmp_path / "rows")
+    assert (code, "128-bit integers are not supported" in messages) == (2, True), messages

@@ -5,7 +5,8 @@
 
 use crate::column_lookup;
 use crate::columnar::{
-    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, varying_keys,
+    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, period_frequency,
+    varying_keys,
 };
 use crate::container::is_columnar;
 use crate::decode_errors::add_location;
@@ -334,9 +335,8 @@ fn for_each_batch(
 ) -> Result<()> {
     let (name, fields) = (file.name, file.schema().fields());
     let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
-    // pandas stores a period as a number that only its frequency gives a meaning.
     let mut selected = projection.iter().map(|position| &fields[*position]);
-    if let Some(field) = selected.find(|field| field.extension_type_name() == Some("pandas.period")) {
+    if let Some(field) = selected.find(|field| period_frequency(field).is_some()) {
         return Err(Error::Usage(format!(
             "{name}: ID column {:?} contains pandas periods; convert it with astype(str)",
             field.name()
@@ -427,8 +427,8 @@ impl TextColumn {
     }
 
     fn pad_timestamps(&mut self) {
-        if let DataType::Timestamp(unit, _) = self.value_type {
-            self.values.iter_mut().flatten().for_each(|text| timestamp::pad(text, unit));
+        if let DataType::Timestamp(..) = self.value_type {
+            self.values.iter_mut().flatten().for_each(timestamp::pad);
         }
     }
 }

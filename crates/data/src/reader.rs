@@ -235,6 +235,8 @@ impl<'a> Reader<'a> {
 
     /// The metadata key that marks a column for [`Reader::read_frame`] whose strings stand for values of other types.
     pub const FORMATTED_COLUMN_KEY: &'static str = "dunlin:formatted";
+    /// The value of [`Reader::FORMATTED_COLUMN_KEY`] for durations in seconds.
+    pub const FORMATTED_DURATIONS: &'static str = "durations";
 
     /// Reads a DataFrame. `name` is used in messages. If it has fractions, [`ReadOptions::decimal_comma`] must be set,
     /// and those in columns with decimal commas must be text.

@@ -35,6 +35,9 @@ pub struct Schema {
     pub(crate) columns: Vec<String>,
     /// The unit, such as `$` or `%`, of each numeric column that has one.
     pub(crate) units: BTreeMap<String, String>,
+    /// A description of each numeric column whose type is a duration or a period. It names the unit of the numbers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) time_units: BTreeMap<String, String>,
     /// The positions of the user, item and rating columns of a ratings file.
     pub(crate) roles: Vec<(String, usize)>,
     /// The roles whose columns have a text type in Parquet or Arrow files or a DataFrame; see [`Schema::is_text`].
@@ -81,6 +84,11 @@ impl Schema {
     /// Returns whether the training data has a header with this column `name`.
     pub fn has_named_column(&self, name: &str) -> bool {
         self.header != Some(false) && self.columns.iter().any(|column| column == name)
+    }
+
+    /// Returns whether a numeric column has the type of a duration or a period.
+    pub fn has_time_units(&self) -> bool {
+        !self.time_units.is_empty()
     }
 
     /// Returns the names of the columns whose words are features.

@@ -3,7 +3,6 @@
 //! The *standard form* is that of the Python package: `2024-01-31`, `2024-01-31 10:00:00.250000` or, for any time zone,
 //! `2024-01-31 09:00:00+00:00`.
 
-use arrow_schema::TimeUnit;
 use chrono::{DateTime, NaiveDateTime, NaiveTime, Timelike};
 use std::fmt::Write;
 
@@ -43,17 +42,14 @@ pub(crate) fn push_time_of_day(text: &mut String, ticks: i64, ticks_per_second: 
     }
 }
 
-/// Adds the zeros that the standard form omits, because pandas parses a column only if it has a single format.
-pub(crate) fn pad(text: &mut String, unit: TimeUnit) {
-    let zeros = match unit {
-        TimeUnit::Second => "0000-00-00 00:00:00",
-        TimeUnit::Millisecond | TimeUnit::Microsecond => "0000-00-00 00:00:00.000000",
-        TimeUnit::Nanosecond => "0000-00-00 00:00:00.000000000",
-    };
+/// Adds the zeros that the standard form omits, because pandas parses a column only if it has a single format. The
+/// result does not depend on the stored unit, which may differ among the files of a dataset.
+pub(crate) fn pad(text: &mut String) {
+    const ZEROS: &str = "0000-00-00 00:00:00.000000";
     // Years without four digits have other lengths.
     if starts_like_date(text) {
         let end = text.trim_end_matches(UTC_SUFFIX).len();
-        text.insert_str(end, zeros.get(end..).unwrap_or_default());
+        text.insert_str(end, ZEROS.get(end..).unwrap_or_default());
     }
 }
 

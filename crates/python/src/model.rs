@@ -202,6 +202,11 @@ impl TrainedModel {
         self.saved_model.card.run.read.hash_bits().is_some()
     }
 
+    /// Returns whether a numeric column of the training data had durations or periods.
+    fn has_time_units(&self) -> bool {
+        self.saved_model.schema().has_time_units()
+    }
+
     /// Returns the columns that are read as categories or words.
     fn text_columns(&self) -> Vec<String> {
         crate::table::text_columns(&self.saved_model.names, self.saved_model.schema())

@@ -28,6 +28,8 @@ pub(crate) struct Table<'py> {
     columns: Vec<(String, Values<'py>)>,
     /// For each column, whether all its Python values are strings.
     has_strings: Vec<bool>,
+    /// For each column, whether its numbers stand for durations.
+    has_durations: Vec<bool>,
     /// See [`Schema::label_type`](dunlin::data::Schema::label_type).
     pub(crate) label_type: Option<String>,
     /// Reading options for this table only.
@@ -173,7 +175,8 @@ impl Table<'_> {
     /// Converts the table. Given the name of a column, `decimal_comma` returns whether its numbers have a decimal comma.
     pub(crate) fn to_arrow(&self, decimal_comma: impl Fn(&str) -> bool) -> PyResult<RecordBatch> {
         let (mut fields, mut columns, mut rows) = (Vec::new(), Vec::new(), None);
-        for ((name, values), has_strings) in self.columns.iter().zip(&self.has_strings) {
+        let contents = self.has_strings.iter().zip(&self.has_durations);
+        for ((name, values), (has_strings, has_durations)) in self.columns.iter().zip(contents) {
             let array = values.to_arrow(decimal_comma(name))?;
             let rows = *rows.get_or_insert(array.len());
             if array.len() != rows {
@@ -183,7 +186,8 @@ impl Table<'_> {
             let mut field =
                 Field::new(normalize_line_breaks(name.trim_ascii()), array.data_type().clone(), true);
             if !has_strings {
-                field.metadata_mut().insert(Reader::FORMATTED_COLUMN_KEY.to_string(), String::new());
+                let contents = if *has_durations { Reader::FORMATTED_DURATIONS } else { "" };
+                field.metadata_mut().insert(Reader::FORMATTED_COLUMN_KEY.to_string(), contents.to_string());
             }
             fields.push(field);
             columns.push(array);

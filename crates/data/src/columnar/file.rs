@@ -99,7 +99,14 @@ impl<'a> BatchFile<'a> {
                  the files with a pattern such as '*.parquet'"
             ))),
         });
-        Ok(BatchFile { name, size, contents: contents.map_err(|error| add_location(name, error))? })
+        let contents = contents.map_err(|error| match error {
+            // Polars writes this type, which the Arrow format does not define.
+            Error::Damaged(cause) if cause.contains("bit width of 128") => Error::Data(format!(
+                "{name}: 128-bit integers are not supported, even in an ignored column; cast them to decimals or text"
+            )),
+            other => add_location(name, other),
+        })?;
+        Ok(BatchFile { name, size, contents })
     }
 
     pub(crate) fn schema(&self) -> &SchemaRef {

@@ -1,6 +1,6 @@
-//! The description of a DataFrame's index that pandas adds to the metadata of a file.
+//! The descriptions of a DataFrame's index and types that pandas adds to the metadata of a file.
 
-use arrow_schema::Schema;
+use arrow_schema::{Field, Schema};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -14,6 +14,15 @@ fn index_levels(schema: &Schema) -> Vec<Value> {
 /// Returns the names of the columns that hold the index.
 pub(super) fn index_columns(schema: &Schema) -> Vec<String> {
     index_levels(schema).iter().filter_map(|level| level.as_str().map(String::from)).collect()
+}
+
+/// Returns the frequency of a column of periods. pandas stores them as numbers that only this gives a meaning.
+pub(crate) fn period_frequency(field: &Field) -> Option<String> {
+    (field.extension_type_name() == Some("pandas.period")).then(|| {
+        let metadata = field.extension_type_metadata().and_then(|text| serde_json::from_str(text).ok());
+        let metadata: Value = metadata.unwrap_or_default();
+        metadata["freq"].as_str().unwrap_or("?").into()
+    })
 }
 
 /// A named index of evenly spaced integers, which has no column in the file.

@@ -6,7 +6,7 @@ use super::{pandas, partitions};
 use crate::decode_errors::{add_location, catch_panic};
 use crate::splits::FileRange;
 use crate::{Format, Reader};
-use arrow_schema::{DataType, Schema};
+use arrow_schema::{DataType, Field as ArrowField, Schema};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
@@ -25,10 +25,22 @@ pub(crate) enum Type {
     Unknown,
     /// Numbers of seconds. Plain numbers in another file may have any unit.
     Duration,
+    /// The ordinals of pandas periods, with their frequency.
+    Period(String),
     /// Vectors of this size.
     Vector(usize),
     /// Values that cannot be read, with a description.
     Unsupported(String),
+}
+
+impl Type {
+    fn time_unit(&self) -> Option<String> {
+        match self {
+            Type::Duration => Some("durations in seconds".into()),
+            Type::Period(frequency) => Some(format!("periods of frequency {frequency}")),
+            _ => None,
+        }
+    }
 }
 
 /// The way in which a column is stored.
@@ -60,6 +72,8 @@ pub(crate) struct Field {
     pub(crate) is_categorical: bool,
     /// Whether the source declares the values as text. In a DataFrame, they may still be parsed as numbers.
     pub(crate) is_declared_text: bool,
+    /// Whether the values are durations that a DataFrame has formatted as seconds.
+    has_formatted_durations: bool,
     pub(super) key: Key,
 }
 
@@ -69,7 +83,13 @@ pub(super) type Key = (String, usize);
 impl Field {
     /// Returns whether the column has one readable value per row.
     pub(crate) fn is_scalar(&self) -> bool {
-        matches!(self.value_type, Type::Number | Type::Duration | Type::Text | Type::Unknown)
+        !matches!(self.value_type, Type::Vector(_) | Type::Unsupported(_))
+    }
+
+    /// Describes the values if they are times that are read as numbers of some unit.
+    pub(crate) fn time_unit(&self) -> Option<String> {
+        let is_duration = self.has_formatted_durations && self.is_scalar();
+        if is_duration { Type::Duration.time_unit() } else { self.value_type.time_unit() }
     }
 
     /// Checks that the lists or vectors of this column in `file` have the `expected` length of the training data.
@@ -84,25 +104,36 @@ impl Field {
     }
 
     /// Describes the values of the column, for a message.
-    pub(super) fn describe_contents(&self) -> &'static str {
+    pub(super) fn describe_contents(&self) -> String {
         match (&self.value_type, self.kind) {
-            (Type::Vector(_), _) | (_, FieldKind::Element { .. }) => "lists of numbers",
-            (Type::Number, _) => "numbers",
-            (Type::Duration, _) => "durations",
-            (Type::Text, _) => "text or dates",
-            (Type::Unknown | Type::Unsupported(_), _) => "another type",
+            (Type::Vector(_), _) | (_, FieldKind::Element { .. }) => "lists of numbers".into(),
+            (Type::Number, _) => "numbers".into(),
+            (Type::Text, _) => "text or dates".into(),
+            (other, _) => other.time_unit().unwrap_or_else(|| "another type".into()),
         }
     }
 
-    /// Returns whether another file may store this column as `data_type`.
-    pub(super) fn accepts(&self, data_type: &DataType) -> bool {
-        match (&self.value_type, self.kind, scalar_type(data_type)) {
+    /// Returns whether another file may store this column as `stored`.
+    pub(super) fn accepts(&self, stored: &ArrowField) -> bool {
+        let data_type = stored.data_type();
+        match (&self.value_type, self.kind, column_type(stored)) {
             (_, FieldKind::Element { .. }, _) => is_list(data_type),
             (Type::Vector(_), ..) => is_list(data_type) || is_spark_vector(data_type),
             (Type::Unknown, _, Some(_)) | (_, _, Some(Type::Unknown)) => true,
             (expected, _, actual) => actual.as_ref() == Some(expected),
         }
     }
+}
+
+/// Returns the type of a scalar column.
+fn column_type(stored: &ArrowField) -> Option<Type> {
+    pandas::period_frequency(stored).map(Type::Period).or_else(|| scalar_type(stored.data_type()))
+}
+
+/// Describes the type of a column in a file, for a message.
+pub(super) fn describe_type(stored: &ArrowField) -> String {
+    let period = pandas::period_frequency(stored).and_then(|frequency| Type::Period(frequency).time_unit());
+    period.unwrap_or_else(|| format!("type {}", stored.data_type()))
 }
 
 pub(super) fn scalar_type(data_type: &DataType) -> Option<Type> {
@@ -218,9 +249,11 @@ pub(super) fn types_with_values(
     let (keys, positions): (Vec<Key>, Vec<usize>) =
         keys(file.schema()).into_iter().filter(|(key, _)| columns.contains(key)).unzip();
     let batch = file.batches(&(0..range.size), &positions, ReadMode::FirstRows).next().and_then(Result::ok);
-    let arrays = keys.into_iter().zip(batch.iter().flat_map(|batch| batch.columns()));
+    let arrays = keys.into_iter().zip(&positions).zip(batch.iter().flat_map(|batch| batch.columns()));
     let with_values = arrays.filter(|(_, array)| array.logical_null_count() < array.len());
-    with_values.filter_map(|(key, array)| Some((key, scalar_type(array.data_type())?))).collect()
+    with_values
+        .filter_map(|((key, position), _)| Some((key, column_type(file.schema().field(*position))?)))
+        .collect()
 }
 
 /// Returns the format and the columns of the dataset `source`, whose first file with rows is `file`.
@@ -254,12 +287,15 @@ pub(super) fn describe(
             is_single_precision: false,
             is_categorical: false,
             is_declared_text: false,
+            has_formatted_durations: false,
             key,
         }
     };
     let (mut fields, training_lengths) = (Vec::new(), training_list_lengths(reader));
     for (key, position) in keys {
-        let data_type = schema.field(position).data_type();
+        let stored = schema.field(position);
+        let (data_type, formatted_type) =
+            (stored.data_type(), stored.metadata().get(Reader::FORMATTED_COLUMN_KEY));
         let kind = if index.contains(&key.0) && !is_legacy {
             FieldKind::Index
         } else if stored_keys.contains(&key.0) {
@@ -270,11 +306,12 @@ pub(super) fn describe(
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
         // A DataFrame often comes from `read_csv`, which leaves numbers such as `$1,200` as text.
         let value_type =
-            scalar_type(data_type).map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
+            column_type(stored).map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
         let mut field = new_field(key, value_type.unwrap_or_else(unsupported), kind);
         field.is_single_precision = is_single_precision(data_type);
-        field.is_declared_text = scalar_type(data_type) == Some(Type::Text)
-            && !schema.field(position).metadata().contains_key(Reader::FORMATTED_COLUMN_KEY);
+        field.is_declared_text = scalar_type(data_type) == Some(Type::Text) && formatted_type.is_none();
+        field.has_formatted_durations =
+            formatted_type.is_some_and(|name| name == Reader::FORMATTED_DURATIONS);
         field.is_categorical =
             !is_legacy && matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())

@@ -304,15 +304,16 @@ impl<'a> Table<'a> {
                 directories.iter().rfind(|(key, _)| key == name && field.kind == FieldKind::Directory);
             let source = match (columns.get(&field.key), directory) {
                 (Some(column), _) => {
-                    let data_type = file.schema().field(*column).data_type();
-                    if field.accepts(data_type) {
+                    let stored = file.schema().field(*column);
+                    if field.accepts(stored) {
                         projection.push(*column);
                         Source::Column(*column)
                     } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
                         Source::Constant(Values::from_text("").into())
                     } else {
                         return Ok(Err(format!(
-                            "column {name:?} has type {data_type}, but {} in the earlier files (the first is {first})",
+                            "column {name:?} has {}, but {} in the earlier files (the first is {first})",
+                            schema::describe_type(stored),
                             field.describe_contents()
                         )));
                     }

@@ -16,7 +16,7 @@ use crate::messages::{join_truncated, unknown_name_error, with_separators};
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The role of a column.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -80,6 +80,8 @@ pub(super) struct Plan {
     pub(super) decimal_comma: Option<bool>,
     /// Whether each column has fractions in the sampled rows. Empty if the decimal marks need no checks.
     pub(super) has_fractions: Vec<bool>,
+    /// See [`Schema::time_units`](crate::Schema::time_units).
+    pub(super) time_units: BTreeMap<String, String>,
     /// Whether the label column was chosen by its position or contents.
     pub(super) is_label_guessed: bool,
     /// Whether the user declared the label categorical, so that every non-empty value is a class.
@@ -331,6 +333,7 @@ impl<'a> Columns<'a> {
         self.compare_with_parent(&mut plan)?;
         self.check_renamed(&mut plan)?;
         self.apply_types(&mut plan)?;
+        self.check_time_units(&mut plan);
         Ok(plan)
     }
 

@@ -222,6 +222,7 @@ fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
         column_decimal_comma: marks.collect(),
         columns: plan.column_names.clone(),
         units: formats.map(|(column_name, format)| (column_name.clone(), format.unit.clone())).collect(),
+        time_units: plan.time_units.clone(),
         ..Schema::default()
     }
 }

@@ -96,6 +96,11 @@ fn without_zero_fraction(value: &str) -> &str {
     }
 }
 
+/// Turns `-0`, which results from rounding a small negative float, into `0`.
+fn without_negative_zero(integer: &str) -> &str {
+    if integer == "-0" { "0" } else { integer }
+}
+
 /// Returns `text` in Unicode normalization form C. macOS writes `é` as `e` and a combining accent, and most other
 /// systems as one character.
 pub(super) fn composed(text: &str) -> Cow<'_, str> {
@@ -105,7 +110,7 @@ pub(super) fn composed(text: &str) -> Cow<'_, str> {
 /// Returns the spelling under which a categorical value of the training data is stored.
 #[inline]
 pub(super) fn canonical(value: &str) -> Cow<'_, str> {
-    composed(without_zero_fraction(value))
+    composed(without_negative_zero(without_zero_fraction(value)))
 }
 
 /// Returns the spelling that all forms of a number, a boolean or a Unicode text share. It works on text, so that long
@@ -120,7 +125,7 @@ pub(super) fn normalize(value: &str) -> Cow<'_, str> {
     };
     let integer = Some(integer.trim_start_matches('0')).filter(|digits| !digits.is_empty()).unwrap_or("0");
     match fraction.trim_end_matches('0') {
-        "" => integer.into(),
+        "" => without_negative_zero(integer).into(),
         fraction => format!("{integer}.{fraction}").into(),
     }
 }

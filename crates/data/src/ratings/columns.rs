@@ -240,7 +240,8 @@ pub(super) fn column_names(dialect: &Dialect) -> Vec<String> {
 }
 
 /// Finds the user, item and rating columns: by `options`, else by name, else by order. `may_lack_rating`
-/// makes the rating optional, as it is for pairs to predict and for implicit feedback.
+/// makes the rating optional, as it is for pairs to predict and for implicit feedback. The positions of the `moved`
+/// columns say nothing about their roles.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if an option names an unknown column or role, and [`Error::Data`] if the columns
@@ -248,7 +249,7 @@ pub(super) fn column_names(dialect: &Dialect) -> Vec<String> {
 pub(super) fn detect_columns(
     file: &str,
     dialect: &Dialect,
-    rows: &[Row],
+    (rows, moved): (&[Row], &[usize]),
     options: &ReadOptions,
     may_lack_rating: bool,
 ) -> Result<ColumnPositions> {
@@ -314,6 +315,13 @@ pub(super) fn detect_columns(
         let roles: Vec<&str> = unassigned.iter().map(|role| ROLES[*role]).collect();
         let hint = if unassigned == [RATING] { super::NO_RATINGS_HINT } else { "" };
         return Err(ambiguous(&format!("cannot find a column for the {}{hint}", roles.join(" or the "))));
+    }
+    let mut guessed = free_positions.iter().take(unassigned.len());
+    if let Some(position) = guessed.find(|position| unassigned.len() > 1 && moved.contains(position)) {
+        let name = &column_names[*position];
+        return Err(ambiguous(&format!(
+            "the order of the columns does not show their roles, because {name:?} is an index or a directory key"
+        )));
     }
     unassigned.iter().zip(free_positions).for_each(|(role, position)| positions[*role] = Some(position));
     if requested[RATING].is_none()

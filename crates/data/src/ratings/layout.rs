@@ -48,16 +48,17 @@ impl Layout {
         include_leading_rows(head, &mut dialect, reader);
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        let mut layout = Layout::from_sample(input.name(), dialect, &sample, hints, (reader, group))?;
+        let mut layout = Layout::from_sample(input.name(), dialect, (&sample, &[]), hints, (reader, group))?;
         layout.warnings.extend(warning);
         Ok(layout)
     }
 
-    /// Chooses the columns and the number format of a table that starts with the rows in `sample`.
+    /// Chooses the columns and the number format of a table that starts with the rows in `sample`. For `moved`, see
+    /// [`NewFile::moved`].
     pub(super) fn from_sample(
         file: &str,
         mut dialect: Dialect,
-        sample: &[Row],
+        (sample, moved): (&[Row], &[usize]),
         hints: Hints,
         (reader, group): (Reader, Group),
     ) -> Result<Layout> {
@@ -65,7 +66,7 @@ impl Layout {
         let training_schema = reader.schema.unwrap_or(&empty);
         let training_decimals =
             training_decimal_comma(reader).filter(|_| reader.options.decimal_comma.is_none());
-        let new_file = NewFile { file, dialect: &dialect, sample, reader, group, training_schema };
+        let new_file = NewFile { file, dialect: &dialect, sample, moved, reader, group, training_schema };
         let mut columns = new_file.find_columns()?;
         check_table_options(&dialect, &columns, reader)?;
         let may_have_swapped_ids = new_file.may_have_swapped_ids(columns.by_role);

@@ -45,6 +45,8 @@ pub(super) struct NewFile<'a> {
     pub(super) file: &'a str,
     pub(super) dialect: &'a Dialect,
     pub(super) sample: &'a [Row],
+    /// The positions of the columns that the writer has moved to the end: a pandas index, and directory keys.
+    pub(super) moved: &'a [usize],
     pub(super) reader: Reader<'a>,
     pub(super) group: Group<'a>,
     pub(super) training_schema: &'a Schema,
@@ -56,7 +58,8 @@ impl NewFile<'_> {
     pub(super) fn find_columns(&self) -> Result<ColumnPositions> {
         let NewFile { file, dialect, reader, training_schema, .. } = *self;
         let options = reader.options;
-        let mut inferred = detect_columns(file, dialect, self.sample, options, self.may_lack_rating());
+        let mut inferred =
+            detect_columns(file, dialect, (self.sample, self.moved), options, self.may_lack_rating());
         if reader.purpose == Purpose::Prediction {
             inferred = inferred.or_else(|error| self.detect(&ROLES[..RATING], [None; 3]).map_err(|_| error));
         }
@@ -113,7 +116,7 @@ impl NewFile<'_> {
         };
         let columns = kept.chain(ROLES.into_iter().zip(known).filter_map(name)).collect();
         let options = ReadOptions { columns, ..options.clone() };
-        detect_columns(self.file, self.dialect, self.sample, &options, self.may_lack_rating())
+        detect_columns(self.file, self.dialect, (self.sample, self.moved), &options, self.may_lack_rating())
     }
 
     /// Chooses the columns of a file that has the names of the training file's user and item, at `by_role`.

@@ -20,14 +20,15 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
     let dialect = table.dialect(hints.decimals.unwrap_or_default());
     let named_columns = find_named_columns(&dialect.names, reader.options);
     // A column without sampled numbers is not guessed to be the rating, and an index or a key such as `year=2024` must not be.
-    let stored = (0..table.fields.len())
-        .filter(|position| !matches!(table.fields[*position].kind, FieldKind::Directory | FieldKind::Index));
-    let mut sampled_positions = named_columns.map_or_else(|| stored.collect(), Vec::from);
+    let (moved, stored): (Vec<usize>, _) = (0..table.fields.len()).partition(|position| {
+        matches!(table.fields[*position].kind, FieldKind::Directory | FieldKind::Index)
+    });
+    let mut sampled_positions = named_columns.map_or(stored, Vec::from);
     sampled_positions.retain(|position| *position != ABSENT && table.fields[*position].is_scalar());
     let mut layout = Layout::from_sample(
         &table.file,
         dialect,
-        &table.sample(splits, &sampled_positions)?,
+        (&table.sample(splits, &sampled_positions)?, &moved),
         hints,
         (reader, splits.group()),
     )?;

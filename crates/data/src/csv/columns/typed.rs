@@ -1,9 +1,10 @@
 //! The rules for columns whose types are declared, as they are in Parquet and Arrow files.
 
 use super::{Columns, Plan, Role};
-use crate::Data;
-use crate::columnar::{FieldKind, Table, Type};
+use crate::columnar::{Field, FieldKind, Table, Type};
 use crate::csv::profile::Profile;
+use crate::reader::Purpose;
+use crate::{Data, column_lookup};
 use dunlin_error::{Error, Result};
 
 impl<'a> Columns<'a> {
@@ -95,13 +96,42 @@ impl<'a> Columns<'a> {
         Ok(is_assigned)
     }
 
+    /// Records the units of the numeric columns that hold times, and warns if the training data has another unit or none.
+    pub(super) fn check_time_units(&self, plan: &mut Plan) {
+        let reader = self.reader;
+        for (position, name) in self.column_names.iter().enumerate() {
+            let is_numeric = match plan.roles[position] {
+                Role::Number(_) => true,
+                Role::Label | Role::Weight => reader.purpose != Purpose::Prediction,
+                _ => false,
+            };
+            if !is_numeric || reader.legacy_rules {
+                continue;
+            }
+            let unit = self.fields.get(position).and_then(Field::time_unit);
+            if let Some(schema) = reader.schema.filter(|schema| unit.is_some() || schema.has_time_units())
+                && let index = column_lookup::by_name(&schema.columns, name)
+                && let training_unit = index.and_then(|index| schema.time_units.get(&schema.columns[index]))
+                && training_unit != unit.as_ref()
+            {
+                let [found, expected] =
+                    [unit.as_ref(), training_unit].map(|unit| unit.map_or("plain numbers", String::as_str));
+                plan.remarks.push(format!(
+                    "column {name:?} has {found}, but the model was trained on {expected}; the values are not converted, so \
+                     check that their unit is the same"
+                ));
+            }
+            plan.time_units.extend(unit.map(|unit| (name.clone(), unit)));
+        }
+    }
+
     /// Sets the decimal marks that follow from the column types, and checks that each column's type suits its
     /// role.
     pub(super) fn apply_types(&self, plan: &mut Plan) -> Result<()> {
         for ((field, role), format) in self.fields.iter().zip(&plan.roles).zip(&mut plan.formats) {
             let problem = match (&field.value_type, role) {
                 (_, Role::Skip | Role::Empty) | (Type::Vector(_), Role::Vector(_)) => continue,
-                (Type::Number | Type::Duration, _) => {
+                (Type::Number | Type::Duration | Type::Period(_), _) => {
                     format.decimal_comma = None;
                     continue;
                 }
