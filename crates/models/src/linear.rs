@@ -259,9 +259,14 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
     Ok(())
 }
 
-/// Returns whether the metric `relative_gap` is at most `tolerance`, or `None` if that metric is absent.
+/// The most by which rounding makes a relative gap negative.
+const GAP_ROUNDING_ERROR: f64 = 1e-4;
+
+/// Returns whether the metric `relative_gap` is at most `tolerance`, or `None` if that metric is absent. A clearly
+/// negative gap only shows that the lower bound is wrong, as an estimated one can be.
 pub(crate) fn is_within_tolerance(metrics: &[(&'static str, f64)], tolerance: f64) -> Option<bool> {
-    metrics.iter().find(|(name, _)| *name == "relative_gap").map(|(_, gap)| *gap <= tolerance)
+    let (_, gap) = metrics.iter().find(|(name, _)| *name == "relative_gap")?;
+    Some((-tolerance.max(GAP_ROUNDING_ERROR)..=tolerance).contains(gap))
 }
 
 /// The number of largest weights, and of smallest weights, that `weights.tsv` lists for each class.

@@ -68,6 +68,12 @@ fn solvers_match_reference_optimum_on_any_number_of_lanes() {
     }
 }
 
+#[test]
+fn a_clearly_negative_gap_is_not_convergence() {
+    let converges = |gap| is_within_tolerance(&[("relative_gap", gap)], 1e-6).unwrap();
+    assert_eq!([1e-5, 1e-7, -1e-5, -0.03].map(converges), [false, true, true, false]);
+}
+
 /// At the optimum, the residuals sum to 0, and their product with each feature equals that feature's weight.
 /// Shifting the features does not change the objective.
 #[test]

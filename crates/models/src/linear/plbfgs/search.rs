@@ -85,6 +85,9 @@ impl Plbfgs {
             )));
         }
         if exact_objective - RELATIVE_ROUNDING_ERROR * exact_objective <= state.best_objective {
+            // The bound is an estimate at the accepted point. A better trial may show that it was too high, so the gap
+            // must not shrink before that trial is accepted.
+            state.lower_bound = (state.lower_bound - (state.best_objective - exact_objective)).max(0.0);
             (state.best_objective, state.error_rate) = (exact_objective, error_rate);
             self.publish(&trial, params);
         }
@@ -168,8 +171,8 @@ impl Plbfgs {
         }
         if state.accepted_points == 1.0 && Vector::Point.get(params).iter().all(|weight| *weight == 0.0) {
             // Publish the first trial point before it is evaluated, because it classifies better than zero
-            // weights.
-            state.error_rate = NOT_EVALUATED;
+            // weights. The bound was not estimated for it.
+            (state.error_rate, state.lower_bound) = (NOT_EVALUATED, 0.0);
             self.publish(&trial, params);
         }
     }
