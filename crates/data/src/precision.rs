@@ -147,6 +147,10 @@ impl Histogram {
         self.missing_count += other.missing_count;
     }
 
+    fn large_values(&self) -> Option<Summary> {
+        self.bins.iter().copied().reduce(Summary::union)
+    }
+
     /// Returns the column if adjacent bins form a band with three quarters of its values.
     fn column(&self, index: u32, rows: u64) -> Option<Column> {
         let bands = (0..self.bins.len()).flat_map(|first| {
@@ -156,7 +160,7 @@ impl Histogram {
             })
         });
         let band = bands.max_by_key(|band| band.count)?;
-        let large = self.bins.iter().copied().reduce(Summary::union)?;
+        let large = self.large_values()?;
         // Small values were not recorded, and zeros stand in for them.
         let all = large.union(Summary::zeros(rows.saturating_sub(self.missing_count + large.count)));
         (4 * band.count >= 3 * all.count).then_some(Column { index, band, all })
@@ -380,7 +384,30 @@ impl PrecisionCheck {
         {
             return Err(Error::Data(format!("{source}: {message}")));
         }
-        Ok((!message.is_empty()).then_some(message))
+        let lost_difference = || {
+            let ([first, second], error) = self.find_rounded_pair()?;
+            Some(format!(
+                "single precision changes the values of columns {:?} and {:?} by up to {error}; if their difference \
+                 matters, as for a start and an end time, replace one of them with it",
+                name(first),
+                name(second)
+            ))
+        };
+        Ok((!message.is_empty()).then_some(message).or_else(lost_difference))
+    }
+
+    /// Returns two columns with overlapping ranges in which rounding loses whole units, and the larger error. That may be
+    /// little for their ranges, but much for their difference.
+    fn find_rounded_pair(&self) -> Option<([usize; 2], f32)> {
+        let columns = self.histograms.columns.iter().enumerate();
+        let summaries = columns.filter_map(|(index, histogram)| Some((index, histogram.large_values()?)));
+        let rounded: Vec<(usize, Summary)> =
+            summaries.filter(|(_, values)| values.max_error >= 1.0).collect();
+        rounded.iter().enumerate().find_map(|(position, (first, one))| {
+            let overlaps = |(_, other): &&(usize, Summary)| one.min < other.max && other.min < one.max;
+            let (second, other) = rounded[position + 1..].iter().find(overlaps)?;
+            Some(([*first, *second], one.max_error.max(other.max_error) as f32))
+        })
     }
 }
 
@@ -455,6 +482,19 @@ mod tests {
         assert_eq!(origin(|row| 200_000 + row * 69 / 1201), Some(200_000.0));
         assert_eq!(origin(|row| 200_000 + row * 70 / 1201), None);
         assert_eq!(origin(|_| 202_401), None);
+    }
+
+    #[test]
+    fn two_rounded_columns_of_similar_values_give_a_warning() {
+        let warning = |second: fn(f64) -> f64| {
+            let mut check = PrecisionCheck::default();
+            for start in (0..1000).map(|row| 1.7e9 + f64::from(row * 30_011)) {
+                check.add_dense(&[start, 1.0, second(start)]);
+            }
+            check.finish("rows", &ReadOptions::default(), |column| column.to_string()).unwrap()
+        };
+        assert!(warning(|start| start + 300.0).unwrap().contains(r#"columns "0" and "2" by up to 64;"#));
+        assert_eq!([warning(|start| start / 2.0), warning(|start| f64::from(start as f32))], [None, None]);
     }
 
     #[test]
