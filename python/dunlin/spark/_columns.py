@@ -44,7 +44,7 @@ def resolve(dataset: DataFrame, name: str) -> tuple[Column, Any]:
     """Returns a column and its type. Unless a top-level column has this name, it may be a path such as `s.features`."""
     if (field := find(dataset, name)) is not None:
         return column(name), field.dataType
-    if "." in name:
+    if "." in name or "`" in name:
         with suppress(AnalysisException):
             return functions.col(name), dataset.select(name).schema[0].dataType
     raise ValueError(f"column {name!r} does not exist (available: {', '.join(dataset.columns)})")

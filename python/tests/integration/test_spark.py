@@ -462,6 +462,7 @@ def test_parameters_take_the_forms_of_mllib(rows, tmp_path):
     options = {"seed": -1, "checkpointInterval": -1, "checkpointDir": str(tmp_path / "file")}
     frame = rows.select(functions.struct("features", "target").alias("s"))
     model = LinearRegression(featuresCol="s.features", labelCol="s.target", **options).fit(frame)
+    assert KMeans(featuresCol="`a b`").fit(rows.withColumnRenamed("features", "a b")).getK() == 2
     expected = regression.LinearRegression(labelCol="target").fit(rows).predict(frame.first().s.features)
     assert model.transform(frame).first().prediction == pytest.approx(expected, abs=0.02)
     with pytest.raises(ValueError, match=r"column 's\.absent' does not exist"):
