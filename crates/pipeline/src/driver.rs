@@ -58,7 +58,7 @@ pub trait RunHooks {
     /// Receives the handle through which a watchdog notifies the leader that has just admitted this worker.
     fn on_admitted(&mut self, _reporter: StallReporter) {}
 
-    /// Runs on a worker that exits because the leader has ended training, and not because it has left the run.
+    /// Runs on the leader before it dismisses its workers, and on each worker that it has dismissed.
     fn on_training_end(&mut self) {}
 }
 
@@ -244,13 +244,15 @@ pub fn run_tensor_leader(
         }
     };
     let outcome = train();
-    if let Err(error) = &outcome {
+    let announce_failure = |leader: &mut Leader, error: &Error| {
         // The workers of a deposed leader wait for its successor, if they can find it through an election.
         let deposed_status = if config.terms.name.is_some() { RankFailure::GONE } else { 2 };
-        node.leader.outbox.clear(); // It may announce a commit that was not recorded.
-        node.leader
-            .fail(&error.to_string(), if error.is_deposed() { deposed_status } else { error.status() });
-        send_all(endpoint.as_ref(), &mut node.leader.outbox);
+        leader.outbox.clear(); // It may announce a commit that was not recorded.
+        leader.fail(&error.to_string(), if error.is_deposed() { deposed_status } else { error.status() });
+        send_all(endpoint.as_ref(), &mut leader.outbox);
+    };
+    if let Err(error) = &outcome {
+        announce_failure(&mut node.leader, error);
         for event in std::mem::take(&mut node.leader.events) {
             let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
         }
@@ -268,8 +270,13 @@ pub fn run_tensor_leader(
         let saved_event = checkpoint_event(writer.take_result(true), "")?;
         saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))
     });
-    if outcome.is_ok() && !saved.as_ref().is_err_and(Error::is_deposed) {
-        send_all(endpoint.as_ref(), &mut dismissals);
+    match &saved {
+        _ if outcome.is_err() || dismissals.is_empty() => {}
+        Err(error) if error.is_deposed() => announce_failure(&mut node.leader, error),
+        _ => {
+            hooks.on_training_end();
+            send_all(endpoint.as_ref(), &mut dismissals);
+        }
     }
     let wrapped_up = saved.and_then(|()| {
         if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)

@@ -108,7 +108,7 @@ class RunHooks:
         return self._launcher.status().get("leader")
 
     def on_training_end(self) -> None:
-        """Asks a worker's launcher to wait for the rest of the leader's script, which saves the result."""
+        """Tells the launcher that the workers are dismissed, and that the leader's script still saves the result."""
         self._launcher.send({"request": "await_result"})
 
     def on_event(self, encoded: str) -> None:

@@ -20,8 +20,10 @@ from spot_support import classifier, launch
 def train(directory, stop_step, **options):
     program = classifier()
     settings = {"optimizer": program.optimizer, "global_batch": 12, "steps": 8, "out": directory / "run", **options}
-    settings.setdefault("callbacks", [lambda progress: progress.step == stop_step])
-    result = spot.train(program.model, program.loss, program.data, validation=program.data, **settings)
+    callbacks = [lambda progress: progress.step == stop_step]
+    result = spot.train(
+        program.model, program.loss, program.data, validation=program.data, callbacks=callbacks, **settings
+    )
     weights = [weight.tolist() for weight in program.model.parameters()]
     return [result.steps, result.validation_losses[result.steps], weights]
 
@@ -40,23 +42,34 @@ def main(directory, ending, stop_step):
     (directory / "saved").touch()
 
 
-def fail_in_checkpoint(directory):
-    """Trains and prints the result. The first machine supplies no worker, and fails in the final checkpoint."""
-    if os.environ["MACHINE"] != "first":
-        return print(json.dumps(train(directory, 0, stages=1)))
-    if os.environ["DUNLIN_SPOT_ROLE"] == "work":
+def fail_in_checkpoint(directory, stop_step):
+    """Trains and prints the result. The first leader fails in the final checkpoint.
+
+    If there are two machines, the first one supplies no worker, and fails as a whole.
+    """
+    is_first_machine, serialize = os.environ.get("MACHINE") == "first", Replica.serialize
+    if is_first_machine and os.environ["DUNLIN_SPOT_ROLE"] == "work":
         return wait_for(directory / "failed")
-    steps, serialize = [], Replica.serialize
 
     def serialize_or_fail(replica, index):
-        if len(steps) == 8:
-            os.kill(os.getppid(), signal.SIGKILL)
+        ledger = directory / "run" / "ledger.jsonl"
+        if ledger.exists() and '"ended"' in ledger.read_text() and not (directory / "failed").exists():
+            if is_first_machine:
+                os.kill(os.getppid(), signal.SIGKILL)
             (directory / "failed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         return serialize(replica, index)
 
     Replica.serialize = serialize_or_fail
-    return train(directory, 0, stages=1, callbacks=[steps.append])
+    return print(json.dumps(train(directory, stop_step, stages=1)))
+
+
+def assert_only_the_last_step_was_repeated(directory):
+    """The workers were not told that the last step was committed."""
+    assert (directory / "failed").exists()
+    lines = map(json.loads, (directory / "run" / "ledger.jsonl").read_text().splitlines())
+    *steps, repeated = [line["step"] for line in lines if line["event"] == "step"]
+    assert steps == list(range(repeated + 1))
 
 
 def wait_for(path):
@@ -104,6 +117,13 @@ def test_sigterm_lets_a_finished_script_save(tmp_path, flags, stop_step):
     assert (tmp_path / "saved").exists()
 
 
+@pytest.mark.parametrize("stop_step", [0, 3])
+def test_local_workers_outlive_a_leader_that_is_killed_in_the_final_checkpoint(tmp_path, stop_step):
+    result = json.loads(launch(__file__, tmp_path, "checkpoint", stop_step, workers=1).stdout)
+    assert_only_the_last_step_was_repeated(tmp_path)
+    assert result[2] == train(tmp_path / "alone", 0, steps=result[0])[2]
+
+
 @contextmanager
 def two_machines(directory, ending):
     """Starts the launchers of the leader's machine and of another one."""
@@ -129,10 +149,7 @@ def test_another_machine_finishes_a_run_whose_leader_fails_in_the_final_checkpoi
     with two_machines(tmp_path, "checkpoint") as (_, other):
         result, log = other.communicate(timeout=120)
     assert other.returncode == 0, log
-    assert (tmp_path / "failed").exists()
-    lines = map(json.loads, (tmp_path / "run" / "ledger.jsonl").read_text().splitlines())
-    # The worker has not been told that the last step was committed, so only that one is repeated.
-    assert [line["step"] for line in lines if line["event"] == "step"] == [*range(8), 7]
+    assert_only_the_last_step_was_repeated(tmp_path)
     assert json.loads(result) == train(tmp_path / "alone", 0)
 
 
@@ -152,6 +169,6 @@ def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failur
 
 if __name__ == "__main__":
     if sys.argv[2] == "checkpoint":
-        fail_in_checkpoint(Path(sys.argv[1]))
+        fail_in_checkpoint(Path(sys.argv[1]), int(sys.argv[3]))
     else:
         main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))

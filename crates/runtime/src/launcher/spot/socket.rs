@@ -1,7 +1,7 @@
 //! The Unix socket between the launcher and its children, whose path is in `DUNLIN_SPOT_SOCKET`.
 //!
 //! Each message is one line of JSON. A child sends events, `{"request": "find_leader"}` while it has no
-//! leader, and `{"request": "await_result"}` when the leader has ended training.
+//! leader, and `{"request": "await_result"}` when the leader dismisses the workers.
 //! The launcher sends its [`Status`] to every new child, and again whenever that changes. Signals
 //! still tell a child *when* to act, because they also reach a program that has not connected yet.
 
@@ -106,7 +106,7 @@ impl LauncherSocket {
         std::mem::take(&mut lock(&self.server).is_leader_requested)
     }
 
-    /// Returns whether a worker has reported that the leader has ended training.
+    /// Returns whether the leader or a worker has reported that the leader has dismissed the workers.
     pub(super) fn is_result_awaited(&self) -> bool {
         let mut server = lock(&self.server);
         server.receive();

@@ -362,8 +362,11 @@ impl<'a> Supervisor<'a> {
             // Workers that had already finished must restart too.
             let count = self.worker_count() + std::mem::take(&mut self.finished_workers);
             if let Some(event) = self.socket.finish_event() {
-                // The remaining workers may be about to exit, but the new leader may have to repeat the last steps.
-                self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
+                // Dismissed workers are about to exit, but the new leader may have to repeat the last steps. Before
+                // that, they have the only current state.
+                if self.socket.is_result_awaited() {
+                    self.processes.wait_or_kill(&self.workers(), Duration::ZERO);
+                }
                 self.socket.reset_finish_event();
                 self.variables.push((FINISHED_VARIABLE, event.to_string()));
             }
