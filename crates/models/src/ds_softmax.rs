@@ -586,7 +586,7 @@ impl Algorithm for DsSoftmax {
             metrics.push(("dual_objective", dual_objective));
             metrics.push((
                 "relative_gap",
-                (primal_objective - dual_objective).max(0.0) / primal_objective.abs().max(f64::MIN_POSITIVE),
+                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
             ));
         }
         let objective_at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();

@@ -259,7 +259,7 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
     Ok(())
 }
 
-/// The most by which rounding makes a relative gap negative.
+/// The maximum amount by which rounding makes a relative gap negative.
 const GAP_ROUNDING_ERROR: f64 = 1e-4;
 
 /// Returns whether the metric `relative_gap` is at most `tolerance`, or `None` if that metric is absent. A clearly

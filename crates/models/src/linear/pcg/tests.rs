@@ -175,26 +175,22 @@ fn standardizes_weighted_rows_like_plbfgs() {
     }
 }
 
-/// The label depends on the difference between a start and an end time, so the first estimate of the bound is too high.
+/// The label depends on the difference between a start and an end time, so the first estimate of the bound is often too high.
 #[test]
 fn nearly_collinear_features_converge_only_at_the_optimum() {
-    let mut rng = dunlin::rng::stream(0, "sessions", &[]);
-    let session = |_| {
-        let (start, duration) = (rng.below(300_000), rng.below(600));
-        (vec![start as f32, (start + duration) as f32], u32::from(rng.below(600) < duration))
-    };
-    let (sessions, labels): (Vec<_>, Vec<_>) = (0..2000).map(session).unzip();
-    let with_durations: Vec<_> = sessions.iter().map(|row| vec![row[0], row[1] - row[0]]).collect();
-    for solver in ["plbfgs", "pcg"] {
+    for (seed, solver) in (0..8).flat_map(|seed| [(seed, "plbfgs"), (seed, "pcg")]) {
+        let mut rng = dunlin::rng::stream(seed, "sessions", &[]);
+        let session = |_| {
+            let [start, duration, draw] = [30_000, 600, 1000].map(|limit| rng.below(limit) as f32);
+            (vec![start, start + duration], u32::from(draw < 1000.0 / (1.0 + (3.0 - duration / 100.0).exp())))
+        };
+        let (sessions, labels): (Vec<_>, Vec<_>) = (0..2000).map(session).unzip();
+        let with_durations: Vec<_> = sessions.iter().map(|row| vec![row[0], row[1] - row[0]]).collect();
         let run = configure(LOGISTIC, 2, &[("solver", solver), ("c", "1e9")]);
         let [actual, reference] = [&sessions, &with_durations]
             .map(|rows| train(&run, &Source::new(data(rows, &labels, 2, 2, true), None)).0);
         let ratio = actual.metrics["train_objective"] / reference.metrics["train_objective"];
-        assert!(
-            actual.reason == "converged" && (ratio - 1.0).abs() < 2e-3,
-            "{solver}: {}, {ratio}",
-            actual.reason
-        );
+        assert!(actual.reason == "converged" && (ratio - 1.0).abs() < 2e-3, "{solver}, seed {seed}: {ratio}");
     }
 }
 
