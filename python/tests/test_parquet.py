@@ -545,10 +545,11 @@ def test_the_durations_of_a_data_frame_match_those_of_a_file(tmp_path):
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             np.testing.assert_array_equal(model.predict(frame), model.predict(tmp_path / "rows"))
+            model.predict(pd.DataFrame({"x": pd.to_timedelta([None])}), missing="mean")
         with pytest.warns(UserWarning, match="has plain numbers, but the model was trained on durations"):
             model.predict(frame.astype("int64"))
     model = dunlin.train("logistic", (frame[["x"]].astype("int64"), frame["label"]))
-    with pytest.warns(UserWarning, match="has durations in seconds, but the model was trained on plain numbers"):
+    with pytest.warns(UserWarning, match="has durations in seconds, but the model was trained on numbers of an"):
         model.predict(frame[["x"]])
 
 
@@ -563,6 +564,9 @@ def test_an_index_or_a_directory_key_does_not_get_a_role_by_its_position(tmp_pat
     code, messages = cli_messages(*train)
     assert (code, "is an index or a directory key" in messages) == (2, True), messages
     assert "6 users, 20 items" in cli_messages(*train, "--columns=user=shopper,item=page,rating=n")[1]
+    rows.assign(price=1).set_index("shopper").to_parquet(tmp_path / "wider")
+    code, messages = cli_messages("train", "mf", "--train", tmp_path / "wider", "--epochs=1", "--quiet")
+    assert (code, '"shopper" is an index or a directory key' in messages) == (0, True), messages
 
 
 @pytest.mark.parametrize("flags", [[], ["--hash-bits=8"]])

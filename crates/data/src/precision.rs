@@ -32,6 +32,9 @@ const MAX_HISTOGRAMS: usize = 256;
 /// The number of bins beyond which a column is too varied to be tracked. For Unix times, they cover 17 years.
 const MAX_BINS: usize = 512;
 
+/// The ratio of maximum to minimum below which two columns may be times. Amounts vary more.
+const MAX_PAIR_RATIO: f64 = 1.5;
+
 /// A summary of some values of a column.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Summary {
@@ -396,13 +399,14 @@ impl PrecisionCheck {
         Ok((!message.is_empty()).then_some(message).or_else(lost_difference))
     }
 
-    /// Returns two columns with overlapping ranges in which rounding loses whole units, and the larger error. That may be
+    /// Returns two columns with narrow, overlapping ranges in which rounding loses whole units, and the larger error. That may be
     /// little for their ranges, but much for their difference.
     fn find_rounded_pair(&self) -> Option<([usize; 2], f32)> {
         let columns = self.histograms.columns.iter().enumerate();
         let summaries = columns.filter_map(|(index, histogram)| Some((index, histogram.large_values()?)));
-        let rounded: Vec<(usize, Summary)> =
-            summaries.filter(|(_, values)| values.max_error >= 1.0).collect();
+        let rounded: Vec<(usize, Summary)> = summaries
+            .filter(|(_, values)| values.max_error >= 1.0 && values.max < MAX_PAIR_RATIO * values.min)
+            .collect();
         rounded.iter().enumerate().find_map(|(position, (first, one))| {
             let overlaps = |(_, other): &&(usize, Summary)| one.min < other.max && other.min < one.max;
             let (second, other) = rounded[position + 1..].iter().find(overlaps)?;
@@ -495,6 +499,7 @@ mod tests {
         };
         assert!(warning(|start| start + 300.0).unwrap().contains(r#"columns "0" and "2" by up to 64;"#));
         assert_eq!([warning(|start| start / 2.0), warning(|start| f64::from(start as f32))], [None, None]);
+        assert_eq!(warning(|start| ((start - 1.7e9) % 300_110.0) * 1e4 + 20_001.0), None, "an amount");
     }
 
     #[test]

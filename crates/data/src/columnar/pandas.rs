@@ -16,7 +16,7 @@ pub(super) fn index_columns(schema: &Schema) -> Vec<String> {
     index_levels(schema).iter().filter_map(|level| level.as_str().map(String::from)).collect()
 }
 
-/// Returns the frequency of a column of periods. pandas stores them as numbers that only this gives a meaning.
+/// Returns the frequency of a column of periods. pandas stores them as ordinals, whose meaning depends on it.
 pub(crate) fn period_frequency(field: &Field) -> Option<String> {
     (field.extension_type_name() == Some("pandas.period")).then(|| {
         let metadata = field.extension_type_metadata().and_then(|text| serde_json::from_str(text).ok());

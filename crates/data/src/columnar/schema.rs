@@ -114,9 +114,9 @@ impl Field {
     }
 
     /// Returns whether another file may store this column as `stored`.
-    pub(super) fn accepts(&self, stored: &ArrowField) -> bool {
+    pub(super) fn accepts(&self, stored: &ArrowField, legacy_rules: bool) -> bool {
         let data_type = stored.data_type();
-        match (&self.value_type, self.kind, column_type(stored)) {
+        match (&self.value_type, self.kind, column_type(stored, legacy_rules)) {
             (_, FieldKind::Element { .. }, _) => is_list(data_type),
             (Type::Vector(_), ..) => is_list(data_type) || is_spark_vector(data_type),
             (Type::Unknown, _, Some(_)) | (_, _, Some(Type::Unknown)) => true,
@@ -125,9 +125,12 @@ impl Field {
     }
 }
 
-/// Returns the type of a scalar column.
-fn column_type(stored: &ArrowField) -> Option<Type> {
-    pandas::period_frequency(stored).map(Type::Period).or_else(|| scalar_type(stored.data_type()))
+/// Returns the type of a scalar column. Under the `legacy_rules`, periods are plain numbers.
+fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
+    pandas::period_frequency(stored)
+        .filter(|_| !legacy_rules)
+        .map(Type::Period)
+        .or_else(|| scalar_type(stored.data_type()))
 }
 
 /// Describes the type of a column in a file, for a message.
@@ -252,7 +255,7 @@ pub(super) fn types_with_values(
     let arrays = keys.into_iter().zip(&positions).zip(batch.iter().flat_map(|batch| batch.columns()));
     let with_values = arrays.filter(|(_, array)| array.logical_null_count() < array.len());
     with_values
-        .filter_map(|((key, position), _)| Some((key, column_type(file.schema().field(*position))?)))
+        .filter_map(|((key, position), _)| Some((key, column_type(file.schema().field(*position), false)?)))
         .collect()
 }
 
@@ -305,8 +308,8 @@ pub(super) fn describe(
         };
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
         // A DataFrame often comes from `read_csv`, which leaves numbers such as `$1,200` as text.
-        let value_type =
-            column_type(stored).map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
+        let value_type = column_type(stored, is_legacy)
+            .map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
         let mut field = new_field(key, value_type.unwrap_or_else(unsupported), kind);
         field.is_single_precision = is_single_precision(data_type);
         field.is_declared_text = scalar_type(data_type) == Some(Type::Text) && formatted_type.is_none();

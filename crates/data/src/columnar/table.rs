@@ -80,6 +80,7 @@ pub(crate) struct Table<'a> {
     /// The columns that later files must not add in any case; see [`Table::reject_later_column`].
     is_optional_role: Box<dyn Fn(&str) -> bool>,
     memory_budget: Option<MemoryBudget>,
+    legacy_rules: bool,
 }
 
 /// The place of a selected column in one file.
@@ -140,6 +141,7 @@ impl<'a> Table<'a> {
             allows_more_columns,
             is_optional_role: Box::new(|_| false),
             memory_budget,
+            legacy_rules: reader.legacy_rules,
         })
     }
 
@@ -305,7 +307,7 @@ impl<'a> Table<'a> {
             let source = match (columns.get(&field.key), directory) {
                 (Some(column), _) => {
                     let stored = file.schema().field(*column);
-                    if field.accepts(stored) {
+                    if field.accepts(stored, self.legacy_rules) {
                         projection.push(*column);
                         Source::Column(*column)
                     } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {

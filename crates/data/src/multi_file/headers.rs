@@ -213,7 +213,7 @@ pub(crate) fn find_repeated_header<E>(
         return Ok(None);
     };
     let Some(retried) = detect(&head)?.filter(|retried| !retried.names.is_empty()) else { return Ok(None) };
-    // Adjacent copies come from files without rows, but also from a double click.
+    // Adjacent copies come from files without rows, or may be a duplicated row of data.
     if are_adjacent {
         return Ok(Some(format!(
             "the first row ({}) is repeated, and is read as data; use --header yes if it is a header, or confirm with --header no",

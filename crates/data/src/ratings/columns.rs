@@ -241,7 +241,7 @@ pub(super) fn column_names(dialect: &Dialect) -> Vec<String> {
 
 /// Finds the user, item and rating columns: by `options`, else by name, else by order. `may_lack_rating`
 /// makes the rating optional, as it is for pairs to predict and for implicit feedback. The positions of the `moved`
-/// columns say nothing about their roles.
+/// columns do not determine their roles.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if an option names an unknown column or role, and [`Error::Data`] if the columns
@@ -316,12 +316,14 @@ pub(super) fn detect_columns(
         let hint = if unassigned == [RATING] { super::NO_RATINGS_HINT } else { "" };
         return Err(ambiguous(&format!("cannot find a column for the {}{hint}", roles.join(" or the "))));
     }
-    let mut guessed = free_positions.iter().take(unassigned.len());
-    if let Some(position) = guessed.find(|position| unassigned.len() > 1 && moved.contains(position)) {
-        let name = &column_names[*position];
-        return Err(ambiguous(&format!(
-            "the order of the columns does not show their roles, because {name:?} is an index or a directory key"
-        )));
+    let moved_index =
+        free_positions.iter().position(|position| unassigned.len() > 1 && moved.contains(position));
+    let doubt = moved_index.map(|index| {
+        let name = &column_names[free_positions[index]];
+        format!("the order of the columns may not show their roles, because {name:?} is an index or a directory key")
+    });
+    if let Some(doubt) = doubt.as_ref().filter(|_| moved_index < Some(unassigned.len())) {
+        return Err(ambiguous(doubt));
     }
     unassigned.iter().zip(free_positions).for_each(|(role, position)| positions[*role] = Some(position));
     if requested[RATING].is_none()
@@ -332,8 +334,9 @@ pub(super) fn detect_columns(
     let by_role = [USER, ITEM, RATING].map(|role| positions[role].unwrap_or(role));
     let [user, item, rating] =
         by_role.map(|position| column_names.get(position).cloned().unwrap_or_default());
+    let doubt = doubt.map_or(String::new(), |doubt| format!("; {doubt}; confirm them with --columns"));
     let remark = (by_role[RATING] != ABSENT)
-        .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
+        .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}{doubt}"));
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark })
 }
 

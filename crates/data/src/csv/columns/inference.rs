@@ -112,7 +112,7 @@ impl Columns<'_> {
         if let Some(table_has_comma) = plan.decimal_comma.filter(|_| allows_column_marks) {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
         }
-        if allows_column_marks {
+        if allows_column_marks && self.text_decimal_comma.is_none() {
             let has_fractions = |position| {
                 self.values(position)
                     .filter_map(|field| plan.number(position, field))

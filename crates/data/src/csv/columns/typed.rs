@@ -6,6 +6,7 @@ use crate::csv::profile::Profile;
 use crate::reader::Purpose;
 use crate::{Data, column_lookup};
 use dunlin_error::{Error, Result};
+use dunlin_text::is_missing;
 
 impl<'a> Columns<'a> {
     /// Applies the column types of `table`. `text_decimal_comma` is the decimal mark that the user gave.
@@ -105,7 +106,7 @@ impl<'a> Columns<'a> {
                 Role::Label | Role::Weight => reader.purpose != Purpose::Prediction,
                 _ => false,
             };
-            if !is_numeric || reader.legacy_rules {
+            if !is_numeric {
                 continue;
             }
             let unit = self.fields.get(position).and_then(Field::time_unit);
@@ -113,9 +114,16 @@ impl<'a> Columns<'a> {
                 && let index = column_lookup::by_name(&schema.columns, name)
                 && let training_unit = index.and_then(|index| schema.time_units.get(&schema.columns[index]))
                 && training_unit != unit.as_ref()
+                && !reader.legacy_rules
+                && !self.values(position).all(is_missing)
             {
-                let [found, expected] =
-                    [unit.as_ref(), training_unit].map(|unit| unit.map_or("plain numbers", String::as_str));
+                // Models of arrays, and those of earlier releases, have no schema.
+                let without_unit =
+                    if index.is_some() { "plain numbers" } else { "numbers of an unknown unit" };
+                let (found, expected) = (
+                    unit.as_deref().unwrap_or("plain numbers"),
+                    training_unit.map_or(without_unit, String::as_str),
+                );
                 plan.remarks.push(format!(
                     "column {name:?} has {found}, but the model was trained on {expected}; the values are not converted, so \
                      check that their unit is the same"
