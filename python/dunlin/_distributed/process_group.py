@@ -107,14 +107,14 @@ class ElasticProcessGroup(ProcessGroup):
 
     @property
     def _device_types(self) -> Any:
-        # `async_save` finds no CPU backend here, and would advise adding one. Wrapping it would need a slow import.
         caller = sys._getframe(1)
+        # `async_save` finds no CPU backend here, and would advise adding one. Wrapping it would need a slow import.
         if caller.f_code.co_name == "async_save":
             raise NotImplementedError(
                 "dunlin: async_save is not supported with --strategy or --compression, because its collectives run in "
                 "another thread; use torch.distributed.checkpoint.save"
             )
-        # `broadcast_from_rank0` needs a device. Other callers would go on to ask for that device's backend.
+        # `broadcast_from_rank0` needs a device. Other callers get none, because this group has no per-device backend.
         if caller.f_globals.get("__name__") == "torch.distributed._state_dict_utils":
             return [torch.device("cpu")]
         return super()._device_types

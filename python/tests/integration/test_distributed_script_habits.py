@@ -458,9 +458,9 @@ def test_a_swap_that_was_taken_for_a_constraint_is_reported():
         assert "changed parameter 0.weight after the last optimizer step" in message
 
 
-def train_and_save(wrap, steps=6):
+def train_and_save(wrap):
     model = wrap(network := mlp())
-    train(model, sgd(model), map(batch, range(steps)))
+    train(model, sgd(model), map(batch, range(6)))
     return {name: value.clone() for name, value in network.state_dict().items()}
 
 
