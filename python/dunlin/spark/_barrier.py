@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 _TASK_FAILED = "failed barrier ResultStage"
 #: Matches the partition and the row at the start of an error.
 _LOCATION = re.compile(r"^(a later batch of )?partition \d+ of the training data: (row \d+: )?")
+#: Matches the error for more workers than the data allows, and the number that it does allow.
+_WORKER_LIMIT = re.compile(r"numWorkers=\d+: the data is too small .* at most (\d+)$")
 #: Spark's limit on the bytes of an Arrow batch, and the value that turns it off.
 _BATCH_LIMIT, _UNLIMITED = "spark.sql.execution.arrow.maxBytesPerBatch", str(2**31 - 1)
 #: The mean size up to which batches need no limit. It is a quarter of the default limit, because rows differ in size.
@@ -113,6 +115,17 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
     """Trains on `dataset`, and returns the arrays of the model."""
     rows = dataset.select(*(value.alias(name) for name, value in estimator._select(dataset).items()))
     workers = _count_workers(estimator, dataset)
+    try:
+        return _fit_on(workers, estimator, dataset, rows)
+    except ValueError as error:
+        # Counting the rows, users or documents beforehand would cost every large job a pass.
+        if estimator._get("numWorkers") or not (limit := _WORKER_LIMIT.match(str(error))):
+            raise
+    return _fit_on(int(limit[1]), estimator, dataset, rows)
+
+
+def _fit_on(workers: int, estimator: Estimator, dataset: DataFrame, rows: DataFrame) -> _storage.Arrays:
+    """Trains on `rows`, which are the selected columns of `dataset`."""
     directory = None if estimator._get("checkpointInterval") == -1 else estimator._get("checkpointDir")
     # The attempts of one stage share a run directory, and no other call of `fit` uses it.
     out = directory and os.path.join(os.path.abspath(directory), f"{estimator.uid}-{uuid.uuid4().hex}")
@@ -189,8 +202,7 @@ def _has_small_batches(rows: DataFrame) -> bool:
     if statistics.rowCount().isEmpty():
         return False
     row_bytes = int(str(statistics.sizeInBytes())) / max(1, int(str(statistics.rowCount().get())))
-    batch_rows = int(rows.sparkSession.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch"))
-    return 0 < batch_rows * row_bytes <= _SMALL_BATCH_BYTES
+    return 0 < _columns.max_batch_rows(rows.sparkSession) * row_bytes <= _SMALL_BATCH_BYTES
 
 
 def _count_workers(estimator: Estimator, dataset: DataFrame) -> int:

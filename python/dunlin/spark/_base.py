@@ -192,7 +192,7 @@ class _Writer(util.MLWriter):
         util.DefaultParamsWriter.saveMetadata(self._model, path, self.sparkSession, {"dunlinFormat": _FORMAT})
         indices, chunks = zip(*_storage.to_rows(self._model._arrays), strict=True)
         table = pa.table({"index": pa.array(indices, pa.int32()), "chunk": pa.chunked_array([[c] for c in chunks])})
-        self.sparkSession.createDataFrame(table).write.parquet(os.path.join(path, "data"))
+        _columns.to_frame(self.sparkSession, table).write.parquet(os.path.join(path, "data"))
 
 
 class _Reader(util.MLReader):

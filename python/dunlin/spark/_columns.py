@@ -11,7 +11,8 @@ import pyarrow as pa
 import scipy.sparse
 from pyspark.errors import AnalysisException
 from pyspark.ml.linalg import VectorUDT
-from pyspark.sql import Column, DataFrame, functions, types
+from pyspark.sql import Column, DataFrame, SparkSession, functions, types
+from pyspark.sql.pandas.types import from_arrow_schema
 
 from .._vectors import DENSE, feature_indices, vector_sizes
 
@@ -184,3 +185,16 @@ def to_lists(matrix: NDArray[Any]) -> Any:
     """Converts a matrix to an Arrow array with one list per row."""
     offsets = np.arange(len(matrix) + 1) * matrix.shape[1]
     return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), matrix.ravel())
+
+
+def max_batch_rows(session: SparkSession) -> int:
+    """Returns Spark's limit on the rows of an Arrow batch. It is zero or negative if there is none."""
+    return int(session.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch"))
+
+
+def to_frame(session: SparkSession, table: Any) -> DataFrame:
+    """Returns an Arrow table as a DataFrame."""
+    if max_batch_rows(session) > 0:
+        return session.createDataFrame(table)
+    # PySpark passes the setting to PyArrow, which rejects it.
+    return session.createDataFrame(table.to_pylist(), from_arrow_schema(table.schema))

@@ -72,7 +72,8 @@ class ALSModel(Model, _ALSParams):
 
     def _factors(self, side: str) -> DataFrame:
         factors = _columns.to_lists(self._arrays[f"{side}_factors"])
-        return SparkSession.active().createDataFrame(pa.table({"id": self._arrays[f"{side}_ids"], "features": factors}))
+        table = pa.table({"id": self._arrays[f"{side}_ids"], "features": factors})
+        return _columns.to_frame(SparkSession.active(), table)
 
     def _ids(self, dataset: DataFrame, side: str) -> Column:
         return _columns.ids(dataset, self._get(f"{side}Col"))
@@ -105,7 +106,7 @@ class ALSModel(Model, _ALSParams):
             raise ValueError(f"num{other_side.title()}s={count}: expected at least 1")
         column, other_column = self._get(f"{side}Col"), self._get(f"{other_side}Col")
         if dataset is None:
-            dataset = SparkSession.active().createDataFrame(pa.table({column: self._arrays[f"{side}_ids"]}))
+            dataset = _columns.to_frame(SparkSession.active(), pa.table({column: self._arrays[f"{side}_ids"]}))
         context = dataset.sparkSession.sparkContext
         shared, count = context.broadcast(self._arrays), min(count, len(self._arrays[f"{other_side}_ids"]))
 

@@ -479,6 +479,23 @@ def test_tables_with_vectors_of_pyspark_train_like_arrays():
     np.testing.assert_array_equal(dunlin.train("logistic", dense).predict(dense), expected)
 
 
+def test_tiny_data_and_unlimited_batches_work_with_the_defaults(spark, tmp_path):
+    ratings = spark.createDataFrame([(7, 1, 4.0), (7, 2, 2.0)], "user int, item int, rating float")
+    setting = "spark.sql.execution.arrow.maxRecordsPerBatch"
+    previous = spark.conf.get(setting)
+    spark.conf.set(setting, -1)
+    try:
+        model = ALS(rank=1, regParam=1e-3).fit(ratings)  # one user, and two task slots
+        model.save(str(tmp_path / "model"))
+        factors = type(model).load(str(tmp_path / "model")).itemFactors
+        found = factors.schema, factors.collect()
+        (row,) = model.recommendForAllUsers(2).collect()
+    finally:
+        spark.conf.set(setting, previous)
+    assert found == (model.itemFactors.schema, model.itemFactors.collect())
+    assert (row.user, dict(row.recommendations)) == (7, pytest.approx({1: 4, 2: 2}, abs=0.05))
+
+
 @pytest.mark.parametrize(
     ("estimator", "condition", "message"),
     [
