@@ -64,6 +64,25 @@ def fail_in_checkpoint(directory, stop_step):
     return print(json.dumps(train(directory, stop_step, stages=1)))
 
 
+def fail_in_second_checkpoint(directory: Path) -> None:
+    """The first leader fails after training. The second trains further, and fails in its final checkpoint."""
+    serialize = Replica.serialize
+
+    def serialize_or_fail(replica: Replica, index: int) -> object:
+        endings = (directory / "run" / "ledger.jsonl").read_text().count('"ended"')
+        if endings == 2 and not (directory / "failed").exists():
+            (directory / "failed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return serialize(replica, index)
+
+    if not (directory / "trained").exists():
+        train(directory, 0, stages=1)
+        (directory / "trained").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    Replica.serialize = serialize_or_fail
+    print(json.dumps(train(directory, 0, stages=1, steps=11)))
+
+
 def assert_only_the_last_step_was_repeated(directory):
     """The workers were not told that the last step was committed."""
     assert (directory / "failed").exists()
@@ -124,6 +143,15 @@ def test_local_workers_outlive_a_leader_that_is_killed_in_the_final_checkpoint(t
     assert result[2] == train(tmp_path / "alone", 0, steps=result[0])[2]
 
 
+@pytest.mark.parametrize("has_coordinator", [False, True])
+def test_local_workers_also_outlive_a_restarted_leader_in_its_final_checkpoint(
+    tmp_path: Path, flags: list[str]
+) -> None:
+    result = json.loads(launch(__file__, tmp_path, "second checkpoint", 0, workers=1, flags=flags).stdout)
+    assert_only_the_last_step_was_repeated(tmp_path)
+    assert result == train(tmp_path / "alone", 0, steps=11)
+
+
 @contextmanager
 def two_machines(directory, ending):
     """Starts the launchers of the leader's machine and of another one."""
@@ -170,5 +198,7 @@ def test_other_machines_report_a_leader_that_fails_while_saving(tmp_path, failur
 if __name__ == "__main__":
     if sys.argv[2] == "checkpoint":
         fail_in_checkpoint(Path(sys.argv[1]), int(sys.argv[3]))
+    elif sys.argv[2] == "second checkpoint":
+        fail_in_second_checkpoint(Path(sys.argv[1]))
     else:
         main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))

@@ -113,6 +113,13 @@ impl LauncherSocket {
         server.is_result_awaited
     }
 
+    /// Resets [`LauncherSocket::is_result_awaited`] for a new leader, also if the report has not been read yet.
+    pub(super) fn reset_result_awaited(&self) {
+        let mut server = lock(&self.server);
+        server.receive();
+        server.is_result_awaited = false;
+    }
+
     /// Returns the event with which the local leader has finished training, if it has.
     pub(super) fn finish_event(&self) -> Option<Value> {
         let mut server = lock(&self.server);
@@ -185,6 +192,18 @@ mod tests {
         drop(child);
         assert_eq!(socket.take_events(), [json!({"event": "ended"})]);
         assert!(socket.has_had_child() && !socket.take_leader_request());
+    }
+
+    #[test]
+    fn a_reset_discards_unread_reports_of_a_dismissal() {
+        let socket = LauncherSocket::bind().unwrap();
+        let mut child = UnixStream::connect(socket.path()).unwrap();
+        let mut report = || child.write_all(b"{\"request\": \"await_result\"}\n").unwrap();
+        report();
+        socket.reset_result_awaited();
+        assert!(!socket.is_result_awaited());
+        report();
+        assert!(socket.is_result_awaited());
     }
 
     #[test]

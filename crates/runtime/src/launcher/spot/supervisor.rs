@@ -129,7 +129,11 @@ impl<'a> Supervisor<'a> {
         // without it, so it must be stopped.
         self.processes.wait_or_kill(&[Slot::Leader], Duration::ZERO);
         self.is_leader = is_leader && self.exit.is_none();
-        if self.is_leader { self.start(Slot::Leader) } else { Ok(()) }
+        if !self.is_leader {
+            return Ok(());
+        }
+        self.socket.reset_result_awaited();
+        self.start(Slot::Leader)
     }
 
     fn start(&mut self, slot: Slot) -> Result<()> {
@@ -370,6 +374,7 @@ impl<'a> Supervisor<'a> {
                 self.socket.reset_finish_event();
                 self.variables.push((FINISHED_VARIABLE, event.to_string()));
             }
+            self.socket.reset_result_awaited();
             return self.scale_up_to(count);
         }
         self.signal_workers(Signal::TERM);
