@@ -56,7 +56,8 @@ use crate::linear::selection::{MAX_CORRELATED_FEATURES, STANDARDIZE_ADVICE, chec
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::standardization::ScaleCheck;
 use crate::linear::{
-    Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
+    Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, relative_gap,
+    test_metrics,
 };
 use compact::CompactBlock;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -584,10 +585,7 @@ impl Algorithm for DsSoftmax {
                 false => bound.unwrap_or(c * train.get("entropy") - penalty - shift),
             };
             metrics.push(("dual_objective", dual_objective));
-            metrics.push((
-                "relative_gap",
-                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
-            ));
+            metrics.push(("relative_gap", relative_gap(primal_objective, dual_objective)));
         }
         let objective_at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
         if self.config.solver == Solver::Stochastic && primal_objective > objective_at_zero {

@@ -259,6 +259,11 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
     Ok(())
 }
 
+/// Returns the metric `relative_gap`. It is negative if the estimated lower bound `dual` exceeds the objective `primal`.
+pub(crate) fn relative_gap(primal: f64, dual: f64) -> f64 {
+    (primal - dual) / primal.abs().max(f64::MIN_POSITIVE)
+}
+
 /// The maximum amount by which rounding makes a relative gap negative.
 const GAP_ROUNDING_ERROR: f64 = 1e-4;
 

@@ -60,7 +60,7 @@ use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::standardization::ScaleCheck;
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
-    test_metrics, weights_tsv,
+    relative_gap, test_metrics, weights_tsv,
 };
 use crate::proximal::ProximalState;
 use crate::staleness::max_delay;
@@ -497,10 +497,7 @@ impl Algorithm for Logistic {
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),
-            (
-                "relative_gap",
-                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
-            ),
+            ("relative_gap", relative_gap(primal_objective, dual_objective)),
             ("nonzeros", nonzeros),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];

@@ -55,7 +55,7 @@ use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::standardization::ScaleCheck;
 use crate::linear::{
     check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
-    test_metrics, weights_tsv,
+    relative_gap, test_metrics, weights_tsv,
 };
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -398,10 +398,7 @@ impl Algorithm for Softmax {
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),
-            (
-                "relative_gap",
-                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
-            ),
+            ("relative_gap", relative_gap(primal_objective, dual_objective)),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));

@@ -41,7 +41,7 @@ use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::standardization::ScaleCheck;
 use crate::linear::{
     check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
-    test_metrics, weights_tsv,
+    relative_gap, test_metrics, weights_tsv,
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -383,10 +383,7 @@ impl Algorithm for Svm {
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),
-            (
-                "relative_gap",
-                (primal_objective - dual_objective) / primal_objective.abs().max(f64::MIN_POSITIVE),
-            ),
+            ("relative_gap", relative_gap(primal_objective, dual_objective)),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
         // The summed loss is a hinge loss, not a log loss.
