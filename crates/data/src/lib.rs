@@ -97,6 +97,7 @@ mod synth;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod time_unit;
 mod timestamp;
 mod tsv;
 mod validate;

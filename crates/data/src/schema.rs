@@ -4,6 +4,7 @@ use super::ReadOptions;
 use super::bag_of_words::TextSchema;
 use super::csv::ColumnSummary;
 use super::dictionary::Entries;
+use super::time_unit::{self, TimeUnit};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,9 +36,12 @@ pub struct Schema {
     pub(crate) columns: Vec<String>,
     /// The unit, such as `$` or `%`, of each numeric column that has one.
     pub(crate) units: BTreeMap<String, String>,
-    /// A description of each numeric column whose type is a duration or a period. It names the unit of the numbers.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) time_units: BTreeMap<String, String>,
+    /// The unit of each numeric column whose type is a duration or a period.
+    #[serde(
+        skip_serializing_if = "BTreeMap::is_empty",
+        deserialize_with = "time_unit::deserialize_by_column"
+    )]
+    pub(crate) time_units: BTreeMap<String, TimeUnit>,
     /// The positions of the user, item and rating columns of a ratings file.
     pub(crate) roles: Vec<(String, usize)>,
     /// The roles whose columns have a text type in Parquet or Arrow files or a DataFrame; see [`Schema::is_text`].

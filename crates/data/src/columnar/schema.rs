@@ -5,6 +5,7 @@ use super::vectors::{SPARK_FIELDS, Vectors};
 use super::{pandas, partitions};
 use crate::decode_errors::{add_location, catch_panic};
 use crate::splits::FileRange;
+use crate::time_unit::TimeUnit;
 use crate::{Format, Reader};
 use arrow_schema::{DataType, Field as ArrowField, Schema};
 use dunlin_error::{Error, Result};
@@ -17,30 +18,18 @@ const MAX_VECTOR_SIZE: usize = 1 << 24;
 /// The type of a column.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Type {
-    /// Numbers, booleans or durations.
+    /// Numbers or booleans.
     Number,
     /// Strings, dates or times.
     Text,
     /// Values without a declared type, which is then inferred as for a CSV file.
     Unknown,
-    /// Numbers of seconds. Plain numbers in another file may have any unit.
-    Duration,
-    /// The ordinals of pandas periods, with their frequency.
-    Period(String),
+    /// Durations or periods, as numbers of this unit. Plain numbers in another file may have any unit.
+    Time(TimeUnit),
     /// Vectors of this size.
     Vector(usize),
     /// Values that cannot be read, with a description.
     Unsupported(String),
-}
-
-impl Type {
-    fn time_unit(&self) -> Option<String> {
-        match self {
-            Type::Duration => Some("durations in seconds".into()),
-            Type::Period(frequency) => Some(format!("periods of frequency {frequency}")),
-            _ => None,
-        }
-    }
 }
 
 /// The way in which a column is stored.
@@ -86,10 +75,12 @@ impl Field {
         !matches!(self.value_type, Type::Vector(_) | Type::Unsupported(_))
     }
 
-    /// Describes the values if they are times that are read as numbers of some unit.
-    pub(crate) fn time_unit(&self) -> Option<String> {
-        let is_duration = self.has_formatted_durations && self.is_scalar();
-        if is_duration { Type::Duration.time_unit() } else { self.value_type.time_unit() }
+    /// Returns the unit of the values if they are times that are read as numbers.
+    pub(crate) fn time_unit(&self) -> Option<TimeUnit> {
+        match &self.value_type {
+            Type::Time(unit) => Some(unit.clone()),
+            _ => self.has_formatted_durations.then_some(TimeUnit::Seconds),
+        }
     }
 
     /// Checks that the lists or vectors of this column in `file` have the `expected` length of the training data.
@@ -109,7 +100,8 @@ impl Field {
             (Type::Vector(_), _) | (_, FieldKind::Element { .. }) => "lists of numbers".into(),
             (Type::Number, _) => "numbers".into(),
             (Type::Text, _) => "text or dates".into(),
-            (other, _) => other.time_unit().unwrap_or_else(|| "another type".into()),
+            (Type::Time(unit), _) => unit.to_string(),
+            (Type::Unknown | Type::Unsupported(_), _) => "another type".into(),
         }
     }
 
@@ -129,13 +121,13 @@ impl Field {
 fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
     pandas::period_frequency(stored)
         .filter(|_| !legacy_rules)
-        .map(Type::Period)
+        .map(|frequency| Type::Time(TimeUnit::Period(frequency)))
         .or_else(|| scalar_type(stored.data_type()))
 }
 
 /// Describes the type of a column in a file, for a message.
 pub(super) fn describe_type(stored: &ArrowField) -> String {
-    let period = pandas::period_frequency(stored).and_then(|frequency| Type::Period(frequency).time_unit());
+    let period = pandas::period_frequency(stored).map(|frequency| TimeUnit::Period(frequency).to_string());
     period.unwrap_or_else(|| format!("type {}", stored.data_type()))
 }
 
@@ -145,7 +137,7 @@ pub(super) fn scalar_type(data_type: &DataType) -> Option<Type> {
         Dictionary(_, values) if !matches!(**values, Dictionary(..)) => scalar_type(values),
         Null => Some(Type::Unknown),
         Boolean => Some(Type::Number),
-        Duration(_) => Some(Type::Duration),
+        Duration(_) => Some(Type::Time(TimeUnit::Seconds)),
         Utf8 | LargeUtf8 | Utf8View | Binary | LargeBinary | BinaryView | FixedSizeBinary(_) => {
             Some(Type::Text)
         }

@@ -13,6 +13,7 @@ use super::scale_check::variance;
 use crate::column_lookup;
 use crate::columnar::Field;
 use crate::messages::{join_truncated, unknown_name_error, with_separators};
+use crate::time_unit::TimeUnit;
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, parse_number};
@@ -81,7 +82,7 @@ pub(super) struct Plan {
     /// Whether each column has fractions in the sampled rows. Empty if the decimal marks need no checks.
     pub(super) has_fractions: Vec<bool>,
     /// See [`Schema::time_units`](crate::Schema::time_units).
-    pub(super) time_units: BTreeMap<String, String>,
+    pub(super) time_units: BTreeMap<String, TimeUnit>,
     /// Whether the label column was chosen by its position or contents.
     pub(super) is_label_guessed: bool,
     /// Whether the user declared the label categorical, so that every non-empty value is a class.

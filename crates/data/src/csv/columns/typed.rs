@@ -120,10 +120,8 @@ impl<'a> Columns<'a> {
                 // Models of arrays, and those of earlier releases, have no schema.
                 let without_unit =
                     if index.is_some() { "plain numbers" } else { "numbers of an unknown unit" };
-                let (found, expected) = (
-                    unit.as_deref().unwrap_or("plain numbers"),
-                    training_unit.map_or(without_unit, String::as_str),
-                );
+                let found = unit.as_ref().map_or("plain numbers".into(), ToString::to_string);
+                let expected = training_unit.map_or(without_unit.into(), ToString::to_string);
                 plan.remarks.push(format!(
                     "column {name:?} has {found}, but the model was trained on {expected}; the values are not converted, so \
                      check that their unit is the same"
@@ -139,7 +137,7 @@ impl<'a> Columns<'a> {
         for ((field, role), format) in self.fields.iter().zip(&plan.roles).zip(&mut plan.formats) {
             let problem = match (&field.value_type, role) {
                 (_, Role::Skip | Role::Empty) | (Type::Vector(_), Role::Vector(_)) => continue,
-                (Type::Number | Type::Duration | Type::Period(_), _) => {
+                (Type::Number | Type::Time(_), _) => {
                     format.decimal_comma = None;
                     continue;
                 }
