@@ -79,7 +79,7 @@ pub(super) struct Plan {
     pub(super) formats: Vec<NumberFormat>,
     /// Whether the decimal mark is a comma; `None` if neither the options nor the data determine it.
     pub(super) decimal_comma: Option<bool>,
-    /// Whether each column has fractions in the sampled rows. Empty if the decimal marks need no checks.
+    /// Whether each column is numeric and has fractions in the sampled rows. Empty if the decimal marks need no checks.
     pub(super) has_fractions: Vec<bool>,
     /// See [`Schema::time_units`](crate::Schema::time_units).
     pub(super) time_units: BTreeMap<String, TimeUnit>,

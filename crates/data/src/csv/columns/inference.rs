@@ -113,10 +113,12 @@ impl Columns<'_> {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
         }
         if allows_column_marks && self.text_decimal_comma.is_none() {
-            let has_fractions = |position| {
-                self.values(position)
-                    .filter_map(|field| plan.number(position, field))
-                    .any(|value| value.fract() != 0.0)
+            let has_fractions = |position: usize| {
+                matches!(plan.roles[position], Role::Number(_) | Role::Label | Role::Weight)
+                    && self
+                        .values(position)
+                        .filter_map(|field| plan.number(position, field))
+                        .any(|value| value.fract() != 0.0)
             };
             plan.has_fractions = (0..plan.roles.len()).map(has_fractions).collect();
         }

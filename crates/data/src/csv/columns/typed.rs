@@ -1,12 +1,14 @@
 //! The rules for columns whose types are declared, as they are in Parquet and Arrow files.
 
 use super::{Columns, Plan, Role};
+use crate::Data;
+use crate::column_lookup::ColumnIndex;
 use crate::columnar::{Field, FieldKind, Table, Type};
 use crate::csv::profile::Profile;
 use crate::reader::Purpose;
-use crate::{Data, column_lookup};
 use dunlin_error::{Error, Result};
 use dunlin_text::is_missing;
+use std::cell::OnceCell;
 
 impl<'a> Columns<'a> {
     /// Applies the column types of `table`. `text_decimal_comma` is the decimal mark that the user gave.
@@ -99,7 +101,7 @@ impl<'a> Columns<'a> {
 
     /// Records the units of the numeric columns that hold times, and warns if the training data has another unit or none.
     pub(super) fn check_time_units(&self, plan: &mut Plan) {
-        let reader = self.reader;
+        let (reader, training_columns) = (self.reader, OnceCell::new());
         for (position, name) in self.column_names.iter().enumerate() {
             let is_numeric = match plan.roles[position] {
                 Role::Number(_) => true,
@@ -111,7 +113,7 @@ impl<'a> Columns<'a> {
             }
             let unit = self.fields.get(position).and_then(Field::time_unit);
             if let Some(schema) = reader.schema.filter(|schema| unit.is_some() || schema.has_time_units())
-                && let index = column_lookup::by_name(&schema.columns, name)
+                && let index = training_columns.get_or_init(|| ColumnIndex::new(&schema.columns)).find(name)
                 && let training_unit = index.and_then(|index| schema.time_units.get(&schema.columns[index]))
                 && training_unit != unit.as_ref()
                 && !reader.legacy_rules
