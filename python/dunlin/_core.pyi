@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from datetime import timedelta
 from os import PathLike
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,12 +22,13 @@ Ratings = tuple[NDArray[np.uint32], NDArray[np.uint32], Float32s, list[str], lis
 Flags = dict[str, list[str]]
 #: A column's name and its values, which are numbers, indices into distinct values, or lists' lengths and elements.
 Column = tuple[str, NDArray[Any] | tuple[NDArray[np.int64], list[str | float] | NDArray[Any]]]
+#: The Python type of all values of a column.
+ValueType = Literal["string", "duration", "other"]
 
 class Table(TypedDict):
     name: str
     columns: list[Column]
-    has_strings: list[bool]
-    has_durations: list[bool]
+    value_types: list[ValueType]
     label_type: str | None
     flags: Flags
 

@@ -371,8 +371,7 @@ def _table(name: str, columns: list[Column], flags: _core.Flags, label_type: str
     return {
         "name": name,
         "columns": [column.to_core() for column in columns],
-        "has_strings": [column.has_strings() for column in columns],
-        "has_durations": [column.has_durations() for column in columns],
+        "value_types": [column.value_type() for column in columns],
         "label_type": label_type,
         "flags": flags,
     }

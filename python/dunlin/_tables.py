@@ -157,13 +157,13 @@ class Column:
             raise ValueError(f"column {name!r}: {error}") from None
         return Column(name, np.where(is_present, matrix.shape[1], -1).astype(np.int64), elements=matrix.ravel())
 
-    def has_strings(self) -> bool:
-        """Returns whether all values are strings."""
-        return self.distinct is not None and all(isinstance(value, str) for value in self.distinct)
-
-    def has_durations(self) -> bool:
-        """Returns whether the column has values, and all of them are durations."""
-        return bool(self.distinct) and all(isinstance(value, datetime.timedelta) for value in self.distinct or ())
+    def value_type(self) -> _core.ValueType:
+        """Returns the type that all values have. If `distinct` is empty, they count as strings."""
+        if self.distinct is None:
+            return "other"
+        if all(isinstance(value, str) for value in self.distinct):
+            return "string"
+        return "duration" if all(isinstance(value, datetime.timedelta) for value in self.distinct) else "other"
 
     def has_missing(self) -> bool:
         """Returns whether a value or an element of a list is missing."""

@@ -26,14 +26,33 @@ pub(crate) struct Table<'py> {
     /// The name of the Python argument, for messages.
     pub(crate) name: String,
     columns: Vec<(String, Values<'py>)>,
-    /// For each column, whether all its Python values are strings.
-    has_strings: Vec<bool>,
-    /// For each column, whether its numbers stand for durations.
-    has_durations: Vec<bool>,
+    /// The type of each column.
+    value_types: Vec<ValueType>,
     /// See [`Schema::label_type`](dunlin::data::Schema::label_type).
     pub(crate) label_type: Option<String>,
     /// Reading options for this table only.
     pub(crate) flags: Flags,
+}
+
+/// The Python type of all values of a column.
+enum ValueType {
+    String,
+    /// Durations, which arrive as seconds.
+    Duration,
+    Other,
+}
+
+impl FromPyObject<'_, '_> for ValueType {
+    type Error = PyErr;
+
+    fn extract(name: Borrowed<'_, '_, PyAny>) -> PyResult<ValueType> {
+        match name.extract::<String>()?.as_str() {
+            "string" => Ok(ValueType::String),
+            "duration" => Ok(ValueType::Duration),
+            "other" => Ok(ValueType::Other),
+            unknown => Err(PyValueError::new_err(format!("unknown column type {unknown:?}"))),
+        }
+    }
 }
 
 /// The values of a column. NaN, and negative indices and lengths, are missing values.
@@ -175,8 +194,7 @@ impl Table<'_> {
     /// Converts the table. Given the name of a column, `decimal_comma` returns whether its numbers have a decimal comma.
     pub(crate) fn to_arrow(&self, decimal_comma: impl Fn(&str) -> bool) -> PyResult<RecordBatch> {
         let (mut fields, mut columns, mut rows) = (Vec::new(), Vec::new(), None);
-        let contents = self.has_strings.iter().zip(&self.has_durations);
-        for ((name, values), (has_strings, has_durations)) in self.columns.iter().zip(contents) {
+        for ((name, values), value_type) in self.columns.iter().zip(&self.value_types) {
             let array = values.to_arrow(decimal_comma(name))?;
             let rows = *rows.get_or_insert(array.len());
             if array.len() != rows {
@@ -185,8 +203,12 @@ impl Table<'_> {
             }
             let mut field =
                 Field::new(normalize_line_breaks(name.trim_ascii()), array.data_type().clone(), true);
-            if !has_strings {
-                let contents = if *has_durations { Reader::FORMATTED_DURATIONS } else { "" };
+            let formatted_contents = match value_type {
+                ValueType::String => None,
+                ValueType::Duration => Some(Reader::FORMATTED_DURATIONS),
+                ValueType::Other => Some(""),
+            };
+            if let Some(contents) = formatted_contents {
                 field.metadata_mut().insert(Reader::FORMATTED_COLUMN_KEY.to_string(), contents.to_string());
             }
             fields.push(field);
