@@ -136,9 +136,9 @@ fn later_parts_are_compared_with_the_decimal_mark_of_the_first() {
     dir.write("part0.csv", commas).write("part1.csv", commas);
     dir.run_line("train logistic --train part*.csv --out run").assert_exit(0);
     let warnings = || dir.run_line("predict run part*.csv").assert_exit(0).err;
-    assert!(!warnings().contains("may be read as"), "{}", warnings());
+    assert!(!warnings().contains("read as"), "{}", warnings());
     dir.write("part1.csv", "a;b;y\n1;66.834;no\n");
-    assert!(warnings().contains("may be read as 66834"), "{}", warnings());
+    assert!(warnings().contains("66.834 is read as 66834"), "{}", warnings());
 }
 
 #[test]

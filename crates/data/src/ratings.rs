@@ -577,6 +577,7 @@ fn parse_split(
         dialect: layout.dialect.clone(),
         subheader: Subheader::new(),
         hints: layout.hints,
+        checks_decimal_mark: true,
         legacy_rules: reader.legacy_rules,
     }));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;

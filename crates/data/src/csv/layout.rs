@@ -21,7 +21,7 @@ pub(super) struct Layout {
     pub(super) subheader: Subheader,
     /// A warning about a first row that is read as data.
     pub(super) warning: Option<String>,
-    /// The decimal mark in the first rows, with which later files are compared. A `dialect` from the training header has
+    /// The decimal mark in the first rows, for recognizing the rows of later files. A `dialect` from the training header has
     /// none, so that a text column cannot change how the features are parsed.
     first_decimals: Decimals,
     /// The hints for detecting the dialect of the remaining files of a dataset.
@@ -155,6 +155,7 @@ impl Layout {
             dialect: Dialect { decimals: self.first_decimals, ..self.dialect.clone() },
             subheader: self.subheader.clone(),
             hints: self.hints,
+            checks_decimal_mark: false,
             legacy_rules: self.rules == Rules::LegacyText,
         }));
         Ok(())

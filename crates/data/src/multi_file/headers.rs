@@ -22,6 +22,8 @@ pub(crate) struct FirstTable {
     pub(crate) dialect: Dialect,
     pub(crate) subheader: Subheader,
     pub(crate) hints: Hints,
+    /// Whether to warn about a later file that may have another decimal mark. The parser of tables checks every number itself.
+    pub(crate) checks_decimal_mark: bool,
     /// Whether later files are read as older releases did, which stored runs rely on.
     pub(crate) legacy_rules: bool,
 }
@@ -120,7 +122,10 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<St
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())?;
-    let decimal_warning = decimal_mark_warning(next.name(), &head, &dialect, table);
+    let decimal_warning = table
+        .checks_decimal_mark
+        .then(|| decimal_mark_warning(next.name(), &head, &dialect, table))
+        .flatten();
     let unit_warning =
         subheader_warning((&read_subheader(&head, &dialect), next.name()), (&table.subheader, file));
     let warnings = [skipped_rows_warning(next.name(), &head, &dialect), decimal_warning, unit_warning];

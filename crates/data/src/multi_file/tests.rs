@@ -146,17 +146,31 @@ fn a_directory_of_docword_files_may_have_vocabularies_and_empty_parts() {
 }
 
 #[test]
-fn a_file_that_may_have_another_decimal_mark_is_reported() {
+fn a_number_that_may_have_another_decimal_mark_is_reported_once_unless_its_column_is_ignored() {
     for [own, other] in [[",", "."], [".", ","]] {
-        for (rows, is_reported) in
-            [("1O125;0\n2O250;1\n", true), ("1O125;0\n2D5;1\n", false), ("3;0\n", false)]
-        {
-            let [first, second] = ["1D5;0\n2D25;1\n", rows]
-                .map(|rows| format!("x;label\n{rows}").replace('D', own).replace('O', other));
-            let directory = TestDir::with_files(&[("0.csv", &first), ("1.csv", &second), ("2.csv", &first)]);
-            let warnings = read(&directory, "").unwrap().1.warnings().concat();
-            assert_eq!(warnings.contains("1.csv may be read as 1125"), is_reported, "{second}: {warnings}");
-        }
+        let [first, second] = ["1D5;2D5;0\n2D25;3D5;1\n", "1O125;3;0\n2O250;4;1\n"]
+            .map(|rows| format!("x;y;label\n{rows}").replace('D', own).replace('O', other));
+        let directory = TestDir::with_files(&[("0.csv", &first), ("1.csv", &second)]);
+        let count_warnings = |ignore: &[&str]| {
+            let options =
+                ReadOptions { ignore: ignore.iter().map(ToString::to_string).collect(), ..one_block() };
+            let warnings = read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings();
+            warnings.iter().filter(|warning| warning.contains("read as 1125")).count()
+        };
+        assert_eq!([count_warnings(&[]), count_warnings(&["x"])], [1, 0], "{second}");
+    }
+}
+
+#[test]
+fn a_ratings_file_that_may_have_another_decimal_mark_is_reported() {
+    let options = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
+    for (rows, is_reported) in
+        [("a;y;1.125\nb;x;2.250\n", true), ("a;y;1.125\nb;x;2,5\n", false), ("a;y;3\n", false)]
+    {
+        let [first, second] = ["a;x;1,5\nb;y;2,25\n", rows].map(|rows| format!("user;item;rating\n{rows}"));
+        let directory = TestDir::with_files(&[("0.csv", &first), ("1.csv", &second), ("2.csv", &first)]);
+        let warnings = read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat();
+        assert_eq!(warnings.contains("1.csv may be read as 1125"), is_reported, "{second}: {warnings}");
     }
 }
 
