@@ -1,6 +1,7 @@
 """Regression with default settings, compared with scikit-learn and closed forms."""
 
 import subprocess
+from typing import Any
 
 import dunlin
 import numpy as np
@@ -17,6 +18,15 @@ NUMERIC = 4
 
 def rmse(predicted, expected):
     return np.sqrt(np.mean((predicted - expected) ** 2))
+
+
+def trips() -> tuple[np.ndarray, np.ndarray]:
+    """Returns start and end times that span a year, and a target that follows from their difference up to unit noise."""
+    random = np.random.default_rng(0)
+    # Multiples of 128 s are exact in single precision.
+    start = 128.0 * (13_300_000 + random.integers(0, 250_000, 5000))
+    duration = 128.0 * random.integers(1, 200, 5000)
+    return np.c_[start, start + duration], 4 * duration + random.normal(size=5000)
 
 
 def houses(rows, categories):
@@ -56,6 +66,31 @@ def test_the_reported_error_is_that_of_held_out_rows(columns):
     metrics = dunlin.train("lasso", (X, y), set={"l1_ratio": 0, "standardise": False}).metrics
     held_out = cross_val_predict(Ridge(4 * metrics["lambda"]), X, y, cv=LeaveOneOut())  # Five folds of one row.
     assert metrics["cv_rmse"] == pytest.approx(rmse(held_out, y), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"lanes": 3, "workers": 2},
+        {"blocks": 4},
+        # The cross-validation precedes the first epoch.
+        pytest.param({"set": {"path": 2}, "epochs": 1}, marks=pytest.mark.filterwarnings("ignore:.*did not converge")),
+    ],
+)
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_the_reported_error_is_accurate_if_two_large_terms_cancel(options: dict[str, Any], is_sparse: bool) -> None:
+    X, y = trips()
+    expected = rmse(cross_val_predict(LinearRegression(), np.diff(X), y, cv=5), y)
+    model = dunlin.train("lasso", (sparse.csr_matrix(X) if is_sparse else X, y), **options)
+    assert model.metrics["cv_rmse"] == pytest.approx(expected, rel=2e-3)
+
+
+def test_the_reported_error_of_weighted_rows_is_accurate_if_two_large_terms_cancel() -> None:
+    (X, y), weights = trips(), 1.0 + np.arange(5000) % 3
+    held_out = cross_val_predict(LinearRegression(), np.diff(X), y, cv=5, params={"sample_weight": weights})
+    expected = np.average((held_out - y) ** 2, weights=weights) ** 0.5
+    assert dunlin.train("lasso", (X, y, weights)).metrics["cv_rmse"] == pytest.approx(expected, rel=2e-3)
 
 
 @pytest.mark.parametrize(("row", "weight"), [(77, 100), (5, 1e4), (0, 1e6), (0, 1e16)])

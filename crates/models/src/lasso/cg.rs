@@ -1,7 +1,8 @@
 //! `solver=cg`: conjugate gradients for any penalty. If no penalty is given, cross-validation chooses it.
 //!
 //! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the
-//! lanes (logical workers) sum ZᵀZ once and every worker continues without communication. With many, each
+//! lanes (logical workers) sum ZᵀZ once and every worker continues without communication, except to measure
+//! held-out errors that are too small to be computed from ZᵀZ. With many, each
 //! clock (training step) is one pass over the data that multiplies one vector for each fold. All state is in
 //! tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else. For wide sparse
 //! data, the module `sharded` divides that state among the lanes instead, and `restriction` limits most of its passes to a
@@ -62,6 +63,8 @@ const STATE_FIELDS: usize = 8;
 
 /// The key of the sum that distinguishes training clocks from the clocks of `begin`.
 const TRAINING_STEPS: &str = "cg_steps";
+/// The key of the weighted sums of squared errors on the held-out rows, by fold.
+const HELD_OUT_ERRORS: &str = "cg_held_out_errors";
 
 /// The solver, as a view of the model.
 pub(super) struct Cg<'a> {
@@ -126,7 +129,9 @@ impl Cg<'_> {
     /// Returns whether the next clock computes products with the rows.
     pub(super) fn reads_data(&self, params: &Params) -> bool {
         let state = params.table::<f64>(STATE).row(0);
-        state[LAMBDAS_SOLVED] == 0.0 && (state[FOLDS_SUMMED] as usize) < self.folds()
+        let needs_products = (state[FOLDS_SUMMED] as usize) < self.folds();
+        state[LAMBDAS_SOLVED] == 0.0
+            && (needs_products || self.load(params, &self.columns(params)).needs_held_out_errors())
     }
 
     /// Adds the block's part of the products that the next `end_clock` needs.
@@ -142,6 +147,11 @@ impl Cg<'_> {
         }
         let (columns, target_shift) = (self.columns(params), self.model.target_center(params));
         let design = Design { block, shifts: &columns.shifts, target_shift, folds: self.folds() };
+        if fold == self.folds() {
+            let errors =
+                design.squared_norms(self.model.isa, &self.load(params, &columns).residual_vectors());
+            return (0..).zip(errors).for_each(|(fold, error)| sums.add_at(HELD_OUT_ERRORS, fold, error));
+        }
         if self.stores_grams() {
             let mut table = params.table_mut::<f64>(PRODUCTS);
             for (row, product) in design.gram(self.model.isa, fold).iter().enumerate() {
@@ -183,6 +193,12 @@ impl Cg<'_> {
             initial_weights: columns.initial_weights.as_deref(),
         };
         let mut search = self.load(params, &columns);
+        if search.needs_held_out_errors() {
+            search.receive_held_out_errors(
+                &problem,
+                std::array::from_fn(|fold| sums.get_at(HELD_OUT_ERRORS, fold)),
+            );
+        }
         if self.stores_grams() {
             for _ in 0..GRAM_ITERATIONS {
                 let products =

@@ -251,6 +251,12 @@ impl Fit {
         Some(Request { vector, needs_held_out_error })
     }
 
+    /// Returns the vector whose product with Z is the negative residual of the current coefficients.
+    pub(super) fn residual_vector(&self) -> Vec<f64> {
+        let (column_means, other_means) = self.means.split_at(self.weights.len());
+        [&self.weights[..], &[other_means[1] - dot(&self.weights, column_means), -1.0]].concat()
+    }
+
     /// Takes the requested product: its entries for the `columns`, and in `tail` those for the intercept, the target
     /// and the held-out error.
     pub(super) fn receive(

@@ -57,6 +57,11 @@ impl Design<'_> {
         run_at(isa, Gram(self, fold))
     }
 
+    /// Returns ‖Z v‖² over the rows of each fold, given the vector v of each fold.
+    pub(super) fn squared_norms(&self, isa: Isa, vectors: &[Vec<f64>]) -> Vec<f64> {
+        run_at(isa, SquaredNorms(self, vectors))
+    }
+
     /// Returns the interleaved results of all fits. For a requested vector v, that is ZᵀZ v over the fit's training
     /// rows, followed by ‖Z v‖² over its held-out rows.
     pub(super) fn multiply(&self, isa: Isa, requests: &InterleavedRequests) -> Vec<f64> {
@@ -160,6 +165,14 @@ impl Row {
         self.values.extend([1.0, f64::from(design.block.targets()[row]) - design.target_shift]);
     }
 
+    #[inline(always)]
+    fn dot(&self, vector: &[f64]) -> f64 {
+        if self.columns.is_empty() {
+            return dot_f64(vector, &self.values);
+        }
+        self.columns.iter().zip(&self.values).map(|(column, value)| vector[*column] * value).sum()
+    }
+
     /// Adds `factor` times the row to `sums`, ignoring columns beyond its length.
     #[inline(always)]
     fn add_to(&self, sums: &mut [f64], factor: f64) {
@@ -194,6 +207,25 @@ impl Kernel for Gram<'_> {
             }
         }
         gram
+    }
+}
+
+/// The kernel of [`Design::squared_norms`].
+struct SquaredNorms<'a>(&'a Design<'a>, &'a [Vec<f64>]);
+
+impl Kernel for SquaredNorms<'_> {
+    type Out = Vec<f64>;
+
+    #[inline(always)]
+    fn run(self) -> Vec<f64> {
+        let SquaredNorms(design, vectors) = self;
+        let (mut sums, mut buffer) = (vec![0.0; design.folds], Row::default());
+        for row in 0..design.block.rows() {
+            buffer.load(design, row);
+            let fold = design.fold(row);
+            sums[fold] += design.block.weight(row) * buffer.dot(&vectors[fold]).powi(2);
+        }
+        sums
     }
 }
 

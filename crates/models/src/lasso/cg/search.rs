@@ -35,6 +35,9 @@ const PATIENCE: usize = 5;
 /// With at least as many columns as rows, a sequence of λs also ends when the training error falls below this
 /// fraction of the held-out error, because the model then interpolates the training rows.
 const INTERPOLATION: f64 = 1e-3;
+/// The ratio of a mean squared error to the square of its terms below which it is measured on the rows. Gram matrices
+/// of a million rows give it with an error of about 1e-14 times that square.
+const MIN_GRAM_ERROR: f64 = 1e-10;
 
 /// The settings and statistics that stay fixed during a run.
 #[derive(Clone, Copy)]
@@ -90,6 +93,8 @@ enum Stage {
     /// Fitting all rows to full precision with the chosen λ.
     Refit,
     Finished,
+    /// Waiting for a pass over the rows that measures the held-out errors of the current λ.
+    Measure,
 }
 
 /// A model trained on all rows, with its mean squared errors.
@@ -144,7 +149,14 @@ impl Search {
             visit(Part::Scalars(&mut value));
             *counter = value[0] as usize;
         }
-        let stages = [Stage::Initialize, Stage::CrossValidate, Stage::Restore, Stage::Refit];
+        let stages = [
+            Stage::Initialize,
+            Stage::CrossValidate,
+            Stage::Restore,
+            Stage::Refit,
+            Stage::Finished,
+            Stage::Measure,
+        ];
         self.stage = stages.get(stage).copied().unwrap_or(Stage::Finished);
         for value in [&mut self.lambda, &mut self.min_error, lambda, train_error, held_out_error] {
             visit(Part::Scalars(std::slice::from_mut(value)));
@@ -201,6 +213,23 @@ impl Search {
         if self.is_penalty_final() { self.fits[0].relative_gap } else { 1.0 }
     }
 
+    /// Returns whether the search waits for [`Search::receive_held_out_errors`].
+    pub(super) fn needs_held_out_errors(&self) -> bool {
+        self.stage == Stage::Measure
+    }
+
+    /// Returns the [`Fit::residual_vector`] of the fit that holds out each fold.
+    pub(super) fn residual_vectors(&self) -> Vec<Vec<f64>> {
+        self.fits[1..].iter().map(Fit::residual_vector).collect()
+    }
+
+    /// Scores the current λ with the weighted sum of squared errors of each fold.
+    pub(super) fn receive_held_out_errors(&mut self, problem: &Problem, errors: [f64; FOLDS]) {
+        self.fits[1..].iter_mut().zip(errors).for_each(|(fit, error)| fit.held_out_squared_error = error);
+        self.stage = Stage::CrossValidate;
+        self.finish_lambda(problem, &self.totals(problem)[0]);
+    }
+
     /// Returns the vector that each fit needs multiplied.
     pub(super) fn requests(&self) -> Vec<Option<Request>> {
         self.fits.iter().map(Fit::request).collect()
@@ -243,7 +272,8 @@ impl Search {
 
     /// Returns whether a decision is pending. A stage can end only after its fits have converged on all columns.
     fn needs_totals(&self, problem: &Problem) -> bool {
-        let can_end_stage = !self.is_finished() && problem.source != ProductSource::WorkingSet;
+        let can_end_stage = !matches!(self.stage, Stage::Finished | Stage::Measure)
+            && problem.source != ProductSource::WorkingSet;
         self.fits.iter().any(Fit::needs_totals) || (can_end_stage && self.are_fits_idle())
     }
 
@@ -299,12 +329,14 @@ impl Search {
         }
         match self.stage {
             Stage::Initialize => self.start_sequence(problem, &totals[0]),
+            Stage::CrossValidate if !self.is_held_out_error_accurate(problem) => self.stage = Stage::Measure,
             Stage::CrossValidate => self.finish_lambda(problem, &totals[0]),
             Stage::Restore => {
                 self.fits[0].start();
                 self.stage = Stage::Refit;
             }
             Stage::Refit | Stage::Finished => self.stage = Stage::Finished,
+            Stage::Measure => {}
         }
     }
 
@@ -349,6 +381,20 @@ impl Search {
         };
         let errors: Vec<f64> = self.fits[1..].iter().filter_map(fold_error).collect();
         errors.iter().sum::<f64>() / errors.len().max(1) as f64
+    }
+
+    /// Returns whether [`Search::held_out_error`] is far above its rounding error. With Gram matrices, it is a sum of
+    /// products of the terms of the residual. These cancel if the fit is nearly exact, or if similar columns have large
+    /// coefficients of opposite signs.
+    fn is_held_out_error_accurate(&self, problem: &Problem) -> bool {
+        let magnitude = |fit: &Fit| {
+            let terms =
+                fit.weights.iter().zip(problem.columns).map(|(weight, column)| weight.abs() * column.std_dev);
+            terms.sum::<f64>() + fit.target_std_dev
+        };
+        problem.source != ProductSource::Grams
+            || self.held_out_error()
+                >= MIN_GRAM_ERROR * self.fits.iter().map(magnitude).fold(0.0, f64::max).powi(2)
     }
 
     /// Scores the current λ and moves on to the next λ, the next scaling or the final fit.
