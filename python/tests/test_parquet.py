@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import warnings
+from pathlib import Path
 
 import dunlin
 import numpy as np
@@ -600,6 +601,32 @@ def test_a_timestamp_is_copied_in_the_same_form_from_any_part(tmp_path):
         frame = pd.DataFrame({"id": times.as_unit(unit), "x": [0.5, 1.5], "label": [0, 1]})
         frame.to_parquet(tmp_path / "rows" / f"{unit}.parquet")
     assert copied_ids(tmp_path / "rows", tmp_path) == ["2024-01-01 00:00:00.000000", "2024-01-01 10:00:00.250000"] * 2
+
+
+@pytest.mark.parametrize(
+    "model", ["logistic", "softmax", "svm", "ds-softmax", "lasso", "mlp", "kmeans", "dml", "mf", "implicit"]
+)
+def test_a_table_without_rows_gives_an_output_with_the_usual_columns(tmp_path: Path, model: str) -> None:
+    rows = np.arange(60)
+    if model in ("mf", "implicit"):
+        options = []
+        frame = pd.DataFrame({"user": rows % 7, "item": rows % 9, "rating": 1 + rows % 5})
+    else:
+        options = ["--categorical=color"]
+        frame = pd.DataFrame({"n": rows % 7, "x": rows / 8, "color": ["red", "blue", "green"] * 20, "label": rows % 2})
+    for name, part in {"full": frame, "empty": frame[:0]}.items():
+        part.to_parquet(tmp_path / f"{name}.parquet")
+        part.to_csv(tmp_path / f"{name}.csv", index=False)
+    run = tmp_path / "run"
+    run_cli("train", model, "--train", tmp_path / "full.csv", *options, "--epochs=3", "--out", run)
+    for extension in ("csv", "parquet"):
+        full, empty = (tmp_path / f"{name}.{extension}" for name in ("full", "empty"))
+        for source in (full, empty):
+            run_cli("predict", run, source, "--id-columns=0", "--output", f"{source}.out.parquet")
+        assert pq.read_table(f"{empty}.out.parquet").equals(pq.read_table(f"{full}.out.parquet").slice(0, 0))
+        assert run_cli("predict", run, empty, "--table") == run_cli("predict", run, full, "--table").splitlines(True)[0]
+        assert run_cli("predict", run, empty) == run_cli("predict", run, empty, "--json", "--memory=100MB") == ""
+        assert cli_messages("eval", run, empty)[0] == 2
 
 
 def test_128_bit_integers_are_not_reported_as_damage(tmp_path):

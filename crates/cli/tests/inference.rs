@@ -131,6 +131,18 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
 }
 
 #[test]
+fn a_single_pair_that_resembles_a_header_is_not_an_empty_table() {
+    let dir = TestDir::new();
+    dir.write("ratings.csv", "who,what,stars\nann,dune,4\nbob,emma,3\nann,emma,2\n");
+    stdout(&dir, "train mf --train ratings.csv --epochs 1 --out run");
+    dir.write("same.csv", "who,what\n").write("usual.csv", "user,item\n").write("pair.csv", "zed,zorba\n");
+    for arguments in ["same.csv", "usual.csv", "pair.csv --header yes"] {
+        assert_eq!(stdout(&dir, &format!("predict run {arguments} --table")), "rating\n", "{arguments}");
+    }
+    dir.run_line("predict run pair.csv").assert_exit(2).assert_error(&["no ratings"]);
+}
+
+#[test]
 fn later_parts_are_compared_with_the_decimal_mark_of_the_first() {
     let (dir, commas) = (TestDir::new(), "a;b;y\n0,25;66,834;no\n0,5;66,534;yes\n1,25;64,67;no\n");
     dir.write("part0.csv", commas).write("part1.csv", commas);

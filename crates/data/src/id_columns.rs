@@ -9,14 +9,14 @@ use crate::columnar::{
     varying_keys,
 };
 use crate::container::is_columnar;
-use crate::decode_errors::add_location;
+use crate::decode_errors::{add_location, catch_panic, decode_error};
 use crate::input::Input;
 use crate::messages::{join_truncated, unknown_name_error};
 use crate::parse::ParseResult;
 use crate::ratings::{find_training_user, is_user_name};
 use crate::splits::{FileSet, Manifest};
 use crate::{ChunkLocation, Schema, Scratch, ScratchFile, multi_file, storage, timestamp};
-use arrow_array::Array;
+use arrow_array::{Array, RecordBatch};
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
@@ -150,7 +150,7 @@ impl IdColumns {
         let recorded = splits.into_values().take(count).map(|(spool, _)| spool).reduce(Spool::append);
         let (spool, types) = match recorded {
             Some(spool) => (spool, vec![IdType::Text; self.names.len()]),
-            None => self.read_columnar(source)?,
+            None => self.read_columnar(source, rows + dropped.len() > 0)?,
         };
         let current = || FileSet::list_on_this_host(source).map(|files| files.manifest());
         if self.manifest.get().is_some_and(|manifest| current().as_ref() != Some(manifest)) {
@@ -166,7 +166,7 @@ impl IdColumns {
         Ok(IdRows { names: spool.names.clone(), types, spool, chunk: Vec::new(), offset: 0, row: 0, dropped })
     }
 
-    fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<IdType>)> {
+    fn read_columnar(&self, source: &str, has_rows: bool) -> Result<(Spool, Vec<IdType>)> {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         // Files may order their columns differently, so positions refer to the first one.
         let (mut types, mut selected) = (vec![ColumnType::default(); self.names.len()], None::<Vec<String>>);
@@ -181,7 +181,8 @@ impl IdColumns {
                 )));
             };
             let file = BatchFile::open(&name, size)?;
-            if !file.has_rows()? {
+            // The first file with rows defines the columns, or else the first file.
+            if (has_rows || selected.is_some()) && !file.has_rows()? {
                 continue;
             }
             let implicit = implicit_columns(&file);
@@ -326,7 +327,7 @@ fn column_names<'a>(file: &'a BatchFile, implicit: &'a [(String, ImplicitColumn)
 }
 
 /// Calls `visit` with the number of rows in each batch and its columns at `positions`. The `implicit` columns follow the
-/// stored ones.
+/// stored ones. The last batch is empty, so that a file without rows shows its types too.
 fn for_each_batch(
     file: &BatchFile,
     positions: &[usize],
@@ -343,7 +344,14 @@ fn for_each_batch(
         )));
     }
     let mut rows = 0..0;
-    for batch in file.batches(&(0..u64::MAX), &projection, ReadMode::AllRows) {
+    let empty_batch = || {
+        catch_panic(|| {
+            Ok(RecordBatch::new_empty(file.schema().project(&projection).map_err(decode_error)?.into()))
+        })
+    };
+    for batch in
+        file.batches(&(0..u64::MAX), &projection, ReadMode::AllRows).chain(std::iter::once_with(empty_batch))
+    {
         let batch = batch.map_err(|error| add_location(name, error))?;
         rows = rows.end..rows.end + batch.num_rows();
         let column = |position: &usize| match projection.binary_search(position) {

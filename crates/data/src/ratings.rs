@@ -488,7 +488,12 @@ fn finish(
         .all_gather(split_stats)?
         .into_iter()
         .fold(ParseStats::default(), ParseStats::append);
-    let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
+    let is_empty_table =
+        stats.rows == 0 && layout.as_ref().is_some_and(|layout| layout.has_certain_header(reader));
+    let (data, notes) = match reader.empty_data().filter(|_| is_empty_table) {
+        Some(data) => (data, Notes::default()),
+        None => builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?,
+    };
     let unknown_share = notes.unknown_rows.max(notes.unknown_columns) as f64 / stats.rows as f64;
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
         Some(Layout { mut schema, columns, warnings, may_have_swapped_ids, .. }) => {

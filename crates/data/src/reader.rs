@@ -159,6 +159,13 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns the data of a table without rows, or `None` if that is an error. It is valid only as batches to predict.
+    pub(crate) fn empty_data(self) -> Option<Data> {
+        let training_data =
+            self.training_data.filter(|_| self.reads_batches && self.purpose == Purpose::Prediction)?;
+        Some(Data { shape: training_data.shape.clone(), names: Names::default(), blocks: Vec::new() })
+    }
+
     /// Resolves an ambiguous encoding or number format as `schema` does. Explicit options take precedence.
     pub fn with_schema(self, schema: &'a Schema) -> Reader<'a> {
         Reader { schema: Some(schema), ..self }

@@ -65,7 +65,7 @@ type Visit<'a> = &'a mut dyn FnMut(&Batch) -> std::result::Result<ControlFlow<()
 
 /// The columns of a dataset, on which all ranks agree.
 pub(crate) struct Table<'a> {
-    /// The first file that has rows. It defines the columns.
+    /// The first file that has rows, if any does. It defines the columns.
     pub(crate) file: String,
     /// The text format whose rules apply.
     pub(crate) format: Format,
@@ -109,22 +109,29 @@ impl<'a> Table<'a> {
         choose_format: schema::ChooseFormat,
     ) -> Result<Table<'a>> {
         let (source, memory_budget) = (splits.source().to_string(), MemoryBudget::of(reader));
-        let found = splits.scan_ranges(None, |found: &mut Option<ColumnSearch>, range| {
-            if found.is_some() && range.bytes.start > 0 {
-                return Ok(ControlFlow::Continue(()));
-            }
-            let file = BatchFile::open_within_budget(range, memory_budget.as_ref())?;
-            let search = match found {
-                Some(search) => search,
-                None if !file.has_rows()? => return Ok(ControlFlow::Continue(())),
-                None => {
-                    let (format, fields) = schema::describe(&file, range, &source, reader, choose_format)?;
-                    found.insert(ColumnSearch::new(range.name, format, fields))
+        let find_columns = |needs_rows: bool| {
+            splits.scan_ranges(None, |found: &mut Option<ColumnSearch>, range| {
+                if found.is_some() && range.bytes.start > 0 {
+                    return Ok(ControlFlow::Continue(()));
                 }
-            };
-            let is_final = reader.legacy_rules || reader.is_in_memory;
-            Ok(if is_final { ControlFlow::Break(()) } else { search.add_types(&file, range) })
-        })?;
+                let file = BatchFile::open_within_budget(range, memory_budget.as_ref())?;
+                let search = match found {
+                    Some(search) => search,
+                    None if needs_rows && !file.has_rows()? => return Ok(ControlFlow::Continue(())),
+                    None => {
+                        let (format, fields) =
+                            schema::describe(&file, range, &source, reader, choose_format)?;
+                        found.insert(ColumnSearch::new(range.name, format, fields))
+                    }
+                };
+                let is_final = reader.legacy_rules || reader.is_in_memory;
+                Ok(if is_final { ControlFlow::Break(()) } else { search.add_types(&file, range) })
+            })
+        };
+        let found = match find_columns(true)? {
+            None if reader.empty_data().is_some() => find_columns(false)?,
+            found => found,
+        };
         let ColumnSearch { first_file: file, format, fields, .. } =
             found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;

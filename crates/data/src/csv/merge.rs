@@ -45,6 +45,11 @@ pub(super) fn finish(
     let (mut builders, stats, label_set, values) =
         merge_splits(parsed, &splits.assignment, &plan, reader, &source)?;
     if stats.rows == 0 && has_header {
+        if let Some(data) = reader.empty_data().filter(|_| stats.dropped_rows.is_empty()) {
+            let mut notes = Notes::default();
+            notes.understood.remarks = stats.value_warnings(&plan);
+            return Ok(LoadedData { data, notes, schema, file_count: 0 });
+        }
         return Err(data_error(format!("no rows; {}", stats.reason_for_no_rows(options.missing))));
     }
     schema.decimal_comma = schema.decimal_comma.or(reader.inherited_decimal_comma(&stats.late_decimals));

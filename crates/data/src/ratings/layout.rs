@@ -30,6 +30,15 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    /// Returns whether the column names cannot be a pair of unknown IDs that was mistaken for a header.
+    pub(super) fn has_certain_header(&self, reader: Reader) -> bool {
+        let names = &self.dialect.names;
+        reader.is_dataframe
+            || reader.options.header == Some(true)
+            || names.iter().any(|name| super::is_user_name(name))
+            || reader.schema.is_some_and(|schema| super::find_training_user(names, schema).is_some())
+    }
+
     /// Detects the layout from `head`, the first lines of `input`. All ranks must call this.
     pub(super) fn detect(input: &Input, head: &str, reader: Reader, group: Group) -> Result<Layout> {
         let empty = Schema::default();

@@ -7,7 +7,9 @@ mod report;
 
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
-use crate::data::{Batches, Block, Contents, Kind, Notes, Ratings, Reader, Scratch, UNKNOWN};
+use crate::data::{
+    Batches, Block, Contents, Documents, Kind, Notes, Ratings, Reader, Scratch, SparseRows, UNKNOWN,
+};
 use crate::loading::read_batches;
 use crate::run::memory::scratch_folder;
 use crate::table::io::TablesReader;
@@ -284,11 +286,14 @@ impl Predictor {
     }
 
     /// Predicts all rows of `data`, encodes them on the worker threads and passes them to `write` in order. The
-    /// values exclude [`SavedModel::target_origin`].
+    /// values exclude [`SavedModel::target_origin`]. If there are no rows, `write` is called once, with their width.
     ///
     /// # Errors
     /// Returns the errors of `write` and of the model, or [`Error::Usage`] if the budget is too small.
     pub fn predict(&self, data: &Batches, encode: RowEncoder, write: Emit<EncodedRows>) -> Result<()> {
+        if data.is_empty() {
+            return write(EncodedRows { width: self.prediction_width()?, ..EncodedRows::default() });
+        }
         let add = |chunk: &mut EncodedRows, row: RowPosition, values: &[f32]| {
             encode(row.offset + row.index, values, &mut chunk.bytes);
             chunk.ends.push(chunk.bytes.len());
@@ -296,6 +301,25 @@ impl Predictor {
             chunk.bytes.len() >= CHUNK_BYTES
         };
         self.map_predictions(data, &add, write)
+    }
+
+    /// Returns the number of predicted values per row. Models do not declare it, so this predicts a blank row.
+    fn prediction_width(&self) -> Result<usize> {
+        let (shape, offsets) = (self.saved.card.shape.clone(), vec![0, 0]);
+        let contents = match shape.kind {
+            Kind::Ratings => {
+                Contents::Ratings(Ratings { users: vec![0], items: vec![0], ratings: vec![0.0] })
+            }
+            Kind::Documents => Contents::Documents(Documents { offsets, ..Documents::default() }),
+            _ => Contents::Sparse(SparseRows { offsets, classes: vec![0], ..SparseRows::default() }),
+        };
+        let blocks = vec![Block { id: 0, first_row: 0, end_row: 1, contents }];
+        let (row, mut width) = (Batches::from(Data { shape, names: Default::default(), blocks }), 0);
+        self.predict(&row, &|_, _, _| {}, &mut |rows| {
+            width = rows.width;
+            Ok(())
+        })?;
+        Ok(width)
     }
 
     /// Predicts all rows of `data`, collects them in chunks on the worker threads and passes those to `write` in order.

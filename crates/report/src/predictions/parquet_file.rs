@@ -38,7 +38,8 @@ pub(super) fn write(
         batcher.width = rows.width;
         if batcher.pending.len() >= BATCH_BYTES { batcher.flush(out) } else { Ok(()) }
     })?;
-    batcher.flush(out)
+    // A batch without rows gives the file its columns.
+    if data.is_empty() { batcher.write_batch(out) } else { batcher.flush(out) }
 }
 
 /// A converter of encoded rows to columns.
@@ -97,7 +98,7 @@ impl Batcher<'_> {
         let id_names = self.ids.as_ref().map_or(&[][..], |ids| &ids.names);
         let end = columns.first().map_or(self.pending.len(), |(_, ids, _)| 4 * stride * ids.len());
         for (index, name) in names.into_iter().enumerate() {
-            let words = self.pending[..end].as_chunks::<4>().0[index..].iter().step_by(stride);
+            let words = self.pending[..end].as_chunks::<4>().0.iter().skip(index).step_by(stride);
             let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
             let values = words.map(|word| f32::from_le_bytes(*word));
             let is_label = index == 0 && formatter.predicted.is_classification();
