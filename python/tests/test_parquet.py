@@ -7,6 +7,7 @@ import re
 import subprocess
 import warnings
 from pathlib import Path
+from typing import Any
 
 import dunlin
 import numpy as np
@@ -629,7 +630,26 @@ def test_a_table_without_rows_gives_an_output_with_the_usual_columns(tmp_path: P
         assert cli_messages("eval", run, empty)[0] == 2
 
 
+@pytest.mark.parametrize(
+    ("dtype", "values"), [(pl.Int128, [1, -2]), (pl.UInt128, [1, 2]), (pl.List(pl.Int128), [[1], [2]])]
+)
+def test_128_bit_integers_in_a_parquet_file_can_only_be_ignored(tmp_path: Path, dtype: Any, values: list[Any]) -> None:
+    waits = [datetime.timedelta(seconds=seconds) for seconds in (1, 3)]
+    frame = pl.DataFrame({"id": pl.Series(values, dtype=dtype), "wait": waits, "label": [0, 1]})
+    wide, plain, run = (tmp_path / name for name in ("wide", "plain", "run"))
+    frame.write_parquet(wide)
+    frame.drop("id").write_parquet(plain)
+    code, messages = cli_messages("train", "logistic", "--train", wide)
+    assert (code, 'column "id" has 128-bit integers and cannot be read; --ignore' in messages) == (2, True), messages
+    run_cli("train", "logistic", "--train", wide, "--ignore=id", "--out", run)
+    run_cli("train", "logistic", "--train", plain, "--out", tmp_path / "expected")
+    assert run_cli("predict", run, wide) == run_cli("predict", tmp_path / "expected", plain)
+    assert run_cli("predict", run, plain) == run_cli("predict", run, wide)
+    code, messages = cli_messages("predict", run, wide, "--id-columns=id")
+    assert (code, 'ID column "id" contains 128-bit integers' in messages) == (2, True), messages
+
+
 def test_128_bit_integers_are_not_reported_as_damage(tmp_path):
-    pl.DataFrame({"id": pl.Series([1, 2], dtype=pl.Int128), "label": [0, 1]}).write_parquet(tmp_path / "rows")
+    pl.DataFrame({"id": pl.Series([1, 2], dtype=pl.Int128), "label": [0, 1]}).write_ipc(tmp_path / "rows")
     code, messages = cli_messages("train", "logistic", "--train", tmp_path / "rows")
     assert (code, "128-bit integers are not supported" in messages) == (2, True), messages

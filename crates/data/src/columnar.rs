@@ -12,6 +12,7 @@ mod ipc;
 mod pandas;
 mod parquet;
 mod partitions;
+mod polars;
 mod schema;
 mod table;
 #[cfg(test)]
@@ -23,6 +24,7 @@ pub(crate) use file::{BatchFile, ReadMode, VALUE_BYTES, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use pandas::{RangeIndex, period_frequency};
 pub(crate) use partitions::{parse as directory_values, varying_keys};
+pub(crate) use polars::has_wide_integers;
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
 pub(crate) use values::{Cell, Scalars, has_inexact_duration, widen_via_decimal};

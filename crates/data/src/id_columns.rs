@@ -5,8 +5,8 @@
 
 use crate::column_lookup;
 use crate::columnar::{
-    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, period_frequency,
-    varying_keys,
+    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, has_wide_integers,
+    period_frequency, varying_keys,
 };
 use crate::container::is_columnar;
 use crate::decode_errors::{add_location, catch_panic, decode_error};
@@ -336,12 +336,13 @@ fn for_each_batch(
 ) -> Result<()> {
     let (name, fields) = (file.name, file.schema().fields());
     let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
-    let mut selected = projection.iter().map(|position| &fields[*position]);
-    if let Some(field) = selected.find(|field| period_frequency(field).is_some()) {
-        return Err(Error::Usage(format!(
-            "{name}: ID column {:?} contains pandas periods; convert it with astype(str)",
-            field.name()
-        )));
+    for field in projection.iter().map(|position| &fields[*position]) {
+        let problem = match period_frequency(field) {
+            Some(_) => "pandas periods; convert it with astype(str)",
+            None if has_wide_integers(field) => "128-bit integers; convert it with cast(pl.String)",
+            None => continue,
+        };
+        return Err(Error::Usage(format!("{name}: ID column {:?} contains {problem}", field.name())));
     }
     let mut rows = 0..0;
     let empty_batch = || {

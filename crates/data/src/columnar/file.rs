@@ -102,7 +102,7 @@ impl<'a> BatchFile<'a> {
         let contents = contents.map_err(|error| match error {
             // Polars writes this type, which the Arrow format does not define.
             Error::Damaged(cause) if cause.contains("bit width of 128") => Error::Data(format!(
-                "{name}: 128-bit integers are not supported, even in an ignored column; cast them to decimals or text"
+                "{name}: 128-bit integers are not supported in Arrow files, even in an ignored column; cast them to decimals or text"
             )),
             other => add_location(name, other),
         })?;

@@ -4,6 +4,7 @@ mod chunks;
 mod spill;
 
 use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
+use super::polars;
 use crate::decode_errors::decode_error;
 use arrow_schema::{DataType, Schema, SchemaRef, TimeUnit};
 use chunks::{Chunks, decoder_bytes};
@@ -74,7 +75,12 @@ impl ParquetFile {
             start
         });
         let starts = starts.collect();
-        let metadata = ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new())
+        let metadata = Arc::new(metadata);
+        let metadata = ArrowReaderMetadata::try_new(metadata.clone(), ArrowReaderOptions::new())
+            .or_else(|error| {
+                let schema = polars::repair_schema(metadata.file_metadata()).ok_or(error)?;
+                ArrowReaderMetadata::try_new(metadata, ArrowReaderOptions::new().with_schema(schema.into()))
+            })
             .and_then(with_int96_as_microseconds)
             .map_err(decode_error)?;
         Ok(ParquetFile { metadata, size, starts, budget: None })

@@ -2,7 +2,7 @@
 
 use super::file::{BatchFile, ReadMode};
 use super::vectors::{SPARK_FIELDS, Vectors};
-use super::{pandas, partitions};
+use super::{pandas, partitions, polars};
 use crate::decode_errors::{add_location, catch_panic};
 use crate::splits::FileRange;
 use crate::time_unit::TimeUnit;
@@ -119,6 +119,9 @@ impl Field {
 
 /// Returns the type of a scalar column. Under the `legacy_rules`, periods are plain numbers.
 fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
+    if polars::has_wide_integers(stored) {
+        return None;
+    }
     pandas::period_frequency(stored)
         .filter(|_| !legacy_rules)
         .map(|frequency| Type::Time(TimeUnit::Period(frequency)))
@@ -127,6 +130,9 @@ fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
 
 /// Describes the type of a column in a file, for a message.
 pub(super) fn describe_type(stored: &ArrowField) -> String {
+    if polars::has_wide_integers(stored) {
+        return "128-bit integers".into();
+    }
     let period = pandas::period_frequency(stored).map(|frequency| TimeUnit::Period(frequency).to_string());
     period.unwrap_or_else(|| format!("type {}", stored.data_type()))
 }
@@ -298,7 +304,7 @@ pub(super) fn describe(
         } else {
             FieldKind::Column
         };
-        let unsupported = || Type::Unsupported(format!("has type {data_type}"));
+        let unsupported = || Type::Unsupported(format!("has {}", describe_type(stored)));
         // A DataFrame often comes from `read_csv`, which leaves numbers such as `$1,200` as text.
         let value_type = column_type(stored, is_legacy)
             .map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
