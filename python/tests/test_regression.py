@@ -21,7 +21,7 @@ def rmse(predicted, expected):
 
 
 def trips() -> tuple[np.ndarray, np.ndarray]:
-    """Returns start and end times that span a year, and a target that follows from their difference up to unit noise."""
+    """Returns start and end times that span a year, and a multiple of their difference with unit noise."""
     random = np.random.default_rng(0)
     # Multiples of 128 s are exact in single precision.
     start = 128.0 * (13_300_000 + random.integers(0, 250_000, 5000))
