@@ -13,6 +13,7 @@ from pathlib import Path
 import fork_server
 import pytest
 import torch
+from device import DEVICE
 from ports import reserve_ports
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -143,13 +144,14 @@ class SingleProcess:
 def classification(count=96):
     generator = torch.Generator().manual_seed(3)
     points = torch.randn(count, 6, generator=generator)
-    return TensorDataset(points, (points @ torch.randn(6, 3, generator=generator)).argmax(1), torch.arange(count))
+    labels = (points @ torch.randn(6, 3, generator=generator)).argmax(1)
+    return TensorDataset(points.to(DEVICE), labels.to(DEVICE), torch.arange(count))
 
 
 def mlp(*middle, width=16):
     """Return a model whose initial values differ on each rank."""
     torch.manual_seed(launcher_rank())
-    return nn.Sequential(nn.Linear(6, width), *middle, nn.Tanh(), nn.Linear(width, 3))
+    return nn.Sequential(nn.Linear(6, width), *middle, nn.Tanh(), nn.Linear(width, 3)).to(DEVICE)
 
 
 def sgd(model):

@@ -1,6 +1,6 @@
 """A training script with injected faults, which the tests run alone and under `dunlin spot run`.
 
-usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [stages=N] [gloo=1] [FAULT=COUNT]...
+usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [stages=N] [gloo=1 | nccl=1] [FAULT=COUNT]...
 
 Each fault happens once, in the first process that reaches it:
   work-NAME    kills a worker that reads a sample after step COUNT
@@ -12,7 +12,7 @@ Each fault happens once, in the first process that reaches it:
   lead-NAME    kills the leader after COUNT steps
   relabel      changes the label of sample COUNT on a worker
   straggle     makes one of two stages sleep for COUNT milliseconds per layer and step
-  transfer     makes a worker's transfer through Gloo fail after step COUNT
+  transfer     makes a worker's transfer through Gloo or NCCL fail after step COUNT
   diverge      gives a worker a wrong learning rate in step COUNT
 While there is a file OUT/slow, a step takes a second. The variable RUN_URL replaces the run directory OUT/run.
 """
@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from device import DEVICE
 from dunlin import spot
 from dunlin._spot import data_plane
 from torch import nn
@@ -99,7 +100,10 @@ def main() -> None:
     out = Path(sys.argv[1])
     faults = {name: int(count) for name, count in (argument.split("=") for argument in sys.argv[2:])}
     memory, timeout = faults.pop("memory", 0) / 2**30, faults.pop("timeout", None)
-    stages, backend = faults.pop("stages", None), "gloo" if faults.pop("gloo", 0) else "dunlin"
+    stages = faults.pop("stages", None)
+    backend = next((name for name in ("gloo", "nccl") if faults.pop(name, 0)), "dunlin")
+    if backend == "nccl":  # NCCL rejects ranks that share a GPU, unless they seem to be on different hosts
+        os.environ["NCCL_HOSTID"] = str(os.getpid())
     if IS_WORKER:
         torch.manual_seed(os.getpid())  # initial weights may differ between workers
     else:
@@ -111,6 +115,7 @@ def main() -> None:
         nn.Linear(32, 32),
         Head(first),
     ]
+    nn.ModuleList(layers).to(DEVICE)
     points = Points(out, faults)
     is_straggler = IS_WORKER and "straggle" in faults and points.claim("straggle")
     if is_straggler:
@@ -154,7 +159,7 @@ def main() -> None:
         timeout=timeout,
     )
     state = [tensor for layer in layers for tensor in layer.state_dict().values()]
-    digest = hashlib.md5(b"".join(tensor.numpy().tobytes() for tensor in state)).hexdigest()
+    digest = hashlib.md5(b"".join(tensor.cpu().numpy().tobytes() for tensor in state)).hexdigest()
     assert layers[3].other.weight is first.weight, "tied weights must be restored"
     # The last step of an epoch has few samples and a noisy loss, so the loss reduction leaves it out.
     losses = result.losses or [1.0]

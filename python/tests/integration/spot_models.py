@@ -18,7 +18,9 @@ from typing import Any
 import peft
 import torch
 import transformers
+from device import DEVICE
 from dunlin import spot
+from dunlin._spot.nested import map_tensors
 from spot_support import launch, ledger
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
@@ -60,6 +62,9 @@ class Task:
     compute_loss: Any = None
     strict: bool = True
 
+    def __post_init__(self):
+        self.model.to(DEVICE)
+
     def optimizer_and_scheduler(self):
         """Returns AdamW without weight decay for vectors, and a schedule that also changes its momentum."""
         weights = [weight for weight in self.model.parameters() if weight.requires_grad]
@@ -72,7 +77,8 @@ class Task:
 
     def loss(self, batch):
         """Returns the loss of plain PyTorch."""
-        with torch.autocast("cpu", torch.bfloat16, enabled=self.autocast is not None):
+        batch = map_tensors(lambda tensor: tensor.to(DEVICE), batch)
+        with torch.autocast(DEVICE, torch.bfloat16, enabled=self.autocast is not None):
             return self.compute_loss(self.model, batch) if self.compute_loss else self.model(**batch).loss
 
     def train_plain(self):
@@ -162,7 +168,17 @@ def t5(dropout):
     return Task(transformers.T5ForConditionalGeneration(config))
 
 
+def long_context(dropout):
+    """On a GPU, the gradient of its attention has enough terms to depend on their order."""
+    sizes = SIZE | {"hidden_size": 128, "max_position_embeddings": 1024}
+    config = transformers.LlamaConfig(vocab_size=VOCABULARY, attention_dropout=dropout, **sizes)
+    rows = torch.randint(3, VOCABULARY, (SAMPLES, 1024))
+    dataset = [{"input_ids": row, "labels": row} for row in rows]
+    return Task(transformers.LlamaForCausalLM(config), dataset, default_collate, autocast=torch.bfloat16)
+
+
 TASKS = {function.__name__: function for function in [gpt2, llama, bert, vit, resnet, lora, bf16, t5, dynamic_rope]}
+TASKS["long_context"] = long_context
 TASKS["checkpointed"] = partial(checkpointed, reentrant=False)
 TASKS["reentrant"] = partial(checkpointed, reentrant=True)
 
@@ -172,7 +188,7 @@ def make_task(name, dropout=0.0):
     torch.manual_seed(0)
     if name in TASKS:
         return TASKS[name](dropout)
-    model = spot.pretrained(name.removeprefix("lora:"), attention_dropout=dropout)
+    model = spot.pretrained(name.removeprefix("lora:"), device=DEVICE, attention_dropout=dropout)
     return Task(with_adapters(model, dropout) if name.startswith("lora:") else model)
 
 

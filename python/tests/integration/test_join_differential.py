@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import dunlin
 import pytest
 import torch
+from device import DEVICE
 from join_support import REMOTE, SingleProcess, assert_identical, launch, launcher_rank
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -96,8 +97,8 @@ def run_case(case, join):
     torch.manual_seed(case.seed)
     data = TensorDataset(torch.randint(10, (case.samples, 3)), torch.randint(10, (case.samples,)))
     torch.manual_seed(case.seed + launcher_rank())
-    model = Model(case).to(case.dtype)
-    temperature = nn.Parameter(torch.ones((), dtype=case.dtype), requires_grad=case.temperature)
+    model = Model(case).to(DEVICE, case.dtype)
+    temperature = nn.Parameter(torch.ones((), dtype=case.dtype, device=DEVICE), requires_grad=case.temperature)
     parameters = [temperature, *model.parameters()]
     model.block.requires_grad_(not case.unfreeze)
     optimizers = make_optimizers(case, parameters)
@@ -106,7 +107,7 @@ def run_case(case, join):
     flock = flocks[0]
     forward = getattr(flock, "forward", model)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.9 if case.scheduler else 1)
-    scaler = torch.amp.GradScaler("cpu", init_scale=64, growth_interval=3, enabled=case.scaler)
+    scaler = torch.amp.GradScaler(DEVICE, init_scale=64, growth_interval=3, enabled=case.scaler)
     ema = pickle.loads(pickle.dumps(copy.deepcopy(model.block)))
     loader = flock.loader(data, GLOBAL_BATCH // flock.size, shuffle=False, drop_last=case.drop_last)
 
@@ -114,8 +115,8 @@ def run_case(case, join):
         with ExitStack() as stack:
             for joined in flocks if case.no_sync and not is_last else []:
                 stack.enter_context(joined.no_sync())
-            with torch.autocast("cpu", torch.bfloat16, enabled=case.autocast):
-                loss = cross_entropy(forward(tokens) * temperature, labels)
+            with torch.autocast(DEVICE, torch.bfloat16, enabled=case.autocast):
+                loss = cross_entropy(forward(tokens.to(DEVICE)) * temperature, labels.to(DEVICE))
             if case.penalty:
                 loss = loss + 0.01 * model.norm.weight.square().sum()
             scaler.scale(loss / case.accumulate).backward()
@@ -144,7 +145,7 @@ def run_case(case, join):
                     average.lerp_(parameter, 0.1 * case.ema)
                 if case.validation and flock.rank == 0:
                     for tokens, _ in flock.loader(data, 20, shuffle=False):
-                        model.eval()(tokens)
+                        model.eval()(tokens.to(DEVICE))
                     model.train()
         model.block.requires_grad_(True)
         if case.new_optimizer and epoch == 0:

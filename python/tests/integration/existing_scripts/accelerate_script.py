@@ -3,9 +3,9 @@
 import torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader
-from workload import BATCH, Classifier, dataset, save_replica
+from workload import BATCH, DEVICE, Classifier, dataset, save_replica
 
-accelerator, network = Accelerator(cpu=True, gradient_accumulation_steps=2), Classifier()
+accelerator, network = Accelerator(cpu=DEVICE == "cpu", gradient_accumulation_steps=2), Classifier()
 optimizer = torch.optim.SGD(network.parameters(), lr=0.1, momentum=0.5)
 model, optimizer, loader = accelerator.prepare(network, optimizer, DataLoader(dataset(), BATCH, shuffle=True))
 for epoch in range(2):

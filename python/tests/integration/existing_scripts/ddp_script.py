@@ -3,10 +3,10 @@
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
-from workload import BATCH, Classifier, dataset, save_replica
+from workload import BATCH, DEVICE, Classifier, dataset, save_replica
 
-dist.init_process_group("gloo")
-data, network = dataset(), Classifier()
+dist.init_process_group("gloo" if DEVICE == "cpu" else "nccl")
+data, network = dataset(), Classifier().to(DEVICE)
 model = torch.nn.parallel.DistributedDataParallel(network)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
@@ -15,7 +15,7 @@ for epoch in range(2):
     sampler.set_epoch(epoch)
     for batch in DataLoader(data, BATCH, sampler=sampler):
         optimizer.zero_grad()
-        loss = model(**batch)["loss"]
+        loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()

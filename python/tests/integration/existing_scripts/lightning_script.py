@@ -5,7 +5,7 @@ import os
 import lightning
 import torch
 from torch.utils.data import DataLoader
-from workload import BATCH, Classifier, dataset, save_replica
+from workload import BATCH, DEVICE, Classifier, dataset, save_replica
 
 
 class Module(lightning.LightningModule):
@@ -30,10 +30,11 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
 
 
-module = Module()
+module, ranks = Module(), int(os.environ["WORLD_SIZE"])
 trainer = lightning.Trainer(
-    accelerator="cpu",
-    devices=int(os.environ["WORLD_SIZE"]),
+    accelerator=DEVICE,
+    devices=ranks if DEVICE == "cpu" else 1,
+    num_nodes=1 if DEVICE == "cpu" else ranks,
     strategy="ddp",
     max_epochs=2,
     logger=False,

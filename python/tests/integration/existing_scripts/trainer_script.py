@@ -1,13 +1,13 @@
 """Trains with the Trainer of Transformers."""
 
 from transformers import Trainer, TrainingArguments
-from workload import BATCH, Classifier, dataset, save_replica
+from workload import BATCH, DEVICE, Classifier, dataset, save_replica
 
 
 def make_trainer(**options):
     arguments = TrainingArguments(
         "out",
-        use_cpu=True,
+        use_cpu=DEVICE == "cpu",
         num_train_epochs=2,
         per_device_train_batch_size=BATCH,
         learning_rate=0.01,

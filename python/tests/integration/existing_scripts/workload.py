@@ -11,6 +11,9 @@ import torch
 from torch import nn
 
 SAMPLES, BATCH = 480, 8
+DEVICE = os.environ.get("DUNLIN_TEST_DEVICE", "cpu")
+if DEVICE == "cuda":
+    os.environ["LOCAL_RANK"] = "0"  # Frameworks select the GPU with that index, and one GPU must suffice.
 
 
 def dataset(count=SAMPLES, seed=0):
