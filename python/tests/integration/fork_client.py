@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+from contextlib import suppress
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
 
@@ -24,8 +25,12 @@ def main():
     request = {"argv": sys.argv[2:], "environment": dict(os.environ), "directory": os.getcwd()}
     server.sendall(json.dumps(request).encode() + b"\n")
 
+    def forward(number, _frame):
+        with suppress(ConnectionError):  # The script may have just ended.
+            server.send(bytes([number]))
+
     for number in FORWARDED_SIGNALS:
-        signal.signal(number, lambda number, _: server.send(bytes([number])))
+        signal.signal(number, forward)
     exit_code = int(server.makefile().readline())
 
     if exit_code < 0:
