@@ -1,9 +1,13 @@
 """Projects the speedup of several machines from the input files to the saved model, and plots it.
 
 usage: end_to_end.py DUNLIN DATA [--workers 1,2,4,8] [--repeat 3] [--only clicks,ratings] [--plot FILE.svg]
+                     [--cpus 0,1,...]
 
 Each process stands for one machine. The projected time of a run is the sum, over loading, training and saving, of the
 CPU time of the busiest process. The default tasks train until they reach the same quality.
+
+With a core for each process, list them in `--cpus`. Each process is then pinned to its own, and the speedup is not
+projected but measured: it is the ratio of the elapsed times, which include all waiting. That needs Bash and taskset.
 
 DATA is a directory that `../shared/bench/scale/generate.py` has written, and `measure.py` beside that script starts
 and measures the processes. For `classes`, replace the contents of DATA/classes and DATA/classes-test.svm with the
@@ -13,9 +17,11 @@ output of `texts.py NAME 640000 1024 2000`. `--plot` needs Matplotlib.
 from __future__ import annotations
 
 import argparse
+import shlex
 import statistics
 import sys
 import tempfile
+import time
 from dataclasses import asdict, astuple, dataclass, replace
 from importlib import import_module
 from itertools import cycle
@@ -81,11 +87,18 @@ class Cost:
     #: The mean, not the maximum.
     sent_mb: float
     epochs: float
+    elapsed_seconds: float
 
     @property
     def seconds(self) -> float:
         """The projected time from the input files to the saved model."""
         return self.load_seconds + self.train_seconds + self.save_seconds
+
+
+def pinned(command: list[str], cpus: list[str]) -> list[str]:
+    """Returns a command that runs on the CPU for its `--rank`, which `measure.py` appends."""
+    script = r'[[ $* =~ --rank\ ([0-9]+) ]]; exec taskset -c "${cpus[BASH_REMATCH[1]]}" "$@"'
+    return ["bash", "-c", f"cpus=({shlex.join(cpus)}); {script}", "pinned", *command]
 
 
 def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
@@ -95,9 +108,12 @@ def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
     if task.model:
         inputs = replace(inputs, model=task.model, test=None)
     command = [*inputs.command(args.dunlin, args.data), *task.flags, *(task.single_flags if workers == 1 else ())]
+    command = pinned(command, args.cpus.split(",")) if args.cpus else command
     options = argparse.Namespace(simulate=None, keep=None, port=24000, most_mb=8000, timeout=900)
     with tempfile.TemporaryDirectory(dir=args.data) as directory:
+        start = time.perf_counter()
         result = asdict(harness.run(command, workers, Path(directory), options))
+        elapsed_seconds = time.perf_counter() - start
     ranks, outcome = result["ranks"], result["outcome"]
     if not outcome:
         raise SystemExit(f"{name} failed on {workers} workers:\n{result['messages']}")
@@ -112,6 +128,7 @@ def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
         peak_mb=max(rank["peak_mb"] for rank in ranks),
         sent_mb=outcome["bytes_sent"] / workers / 1e6,
         epochs=outcome["epochs"],
+        elapsed_seconds=elapsed_seconds,
     )
 
 
@@ -120,7 +137,7 @@ def median(costs: list[Cost]) -> Cost:
     return Cost(*map(statistics.median, zip(*map(astuple, costs), strict=True)))
 
 
-def plot(speedups: dict[str, list[float]], workers: list[int], path: Path) -> None:
+def plot(speedups: dict[str, list[float]], workers: list[int], path: Path, label: str) -> None:
     """Draws the speedup of each task against the number of workers."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
@@ -131,7 +148,7 @@ def plot(speedups: dict[str, list[float]], workers: list[int], path: Path) -> No
     axes.plot(workers, workers, color="gray", linestyle=":", label="linear")
     for (name, values), marker in zip(speedups.items(), cycle("os^D"), strict=False):
         axes.plot(workers, values, marker=marker, label=ALL_TASKS[name].title)
-    axes.set(xlabel="Machines", ylabel="Projected speedup", xticks=workers, ylim=(0, None))
+    axes.set(xlabel="Workers", ylabel=label, xticks=workers, ylim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
     figure.savefig(path, metadata={"Date": None})
@@ -146,24 +163,32 @@ def main() -> None:
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--only", default=",".join(TASKS))
     parser.add_argument("--plot", type=Path)
+    parser.add_argument("--cpus", help="a CPU for each process, on different cores")
     args = parser.parse_args()
     if not MEASURE.exists():
         raise SystemExit(f"{MEASURE} is absent; this benchmark needs it")
     sys.path.insert(0, str(MEASURE.parent))
-    workers, speedups = [int(count) for count in args.workers.split(",")], {}
-    print("| Task | Processes | Epochs | Read, MB | Load | Train | Save | Speedup | Peak memory, MB | Sent, MB |")
-    print("|---|" + "--:|" * 9)
+    workers = [int(count) for count in args.workers.split(",")]
+    speedups: dict[str, list[float]] = {}
+    if args.cpus and len(args.cpus.split(",")) < max(workers):
+        parser.error(f"--cpus needs {max(workers)} entries")
+    header = "Task | Processes | Epochs | Read, MB | Load | Train | Save | Projected speedup | Peak memory, MB"
+    header += " | Sent, MB" + (" | Elapsed | Measured speedup" if args.cpus else "")
+    print(f"| {header} |\n|---|" + "--:|" * header.count("|"))
     for name in args.only.split(","):
         rounds = [[measure(args, name, count) for count in workers] for _ in range(args.repeat)]
         costs = [median(list(runs)) for runs in zip(*rounds, strict=True)]
-        speedups[name] = [costs[0].seconds / cost.seconds for cost in costs]
-        for count, cost, speedup in zip(workers, costs, speedups[name], strict=True):
+        speedups[name] = []
+        for count, cost in zip(workers, costs, strict=True):
+            projected, measured = costs[0].seconds / cost.seconds, costs[0].elapsed_seconds / cost.elapsed_seconds
+            speedups[name].append(measured if args.cpus else projected)
             title = ALL_TASKS[name].title if cost is costs[0] else ""
             phases = f"{cost.load_seconds:.2f} | {cost.train_seconds:.2f} | {cost.save_seconds:.2f}"
-            row = f"{count} | {cost.epochs:g} | {cost.read_mb:.0f} | {phases} | {speedup:.1f} | {cost.peak_mb:.0f}"
-            print(f"| {title} | {row} | {cost.sent_mb:.0f} |", flush=True)
+            row = f"{count} | {cost.epochs:g} | {cost.read_mb:.0f} | {phases} | {projected:.1f} | {cost.peak_mb:.0f}"
+            elapsed = f" {cost.elapsed_seconds:.2f} | {measured:.1f} |" if args.cpus else ""
+            print(f"| {title} | {row} | {cost.sent_mb:.0f} |{elapsed}", flush=True)
     if args.plot:
-        plot(speedups, workers, args.plot)
+        plot(speedups, workers, args.plot, "Speedup" if args.cpus else "Projected speedup")
 
 
 if __name__ == "__main__":
