@@ -1,6 +1,7 @@
 """Inspects and exposes the memory of tensors, for code that avoids copying them."""
 
 import sys
+from collections.abc import Sequence
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
@@ -37,6 +38,16 @@ def _users_of_new_tensor(is_gradient: bool) -> tuple[int, int, int]:
     parameter, tensor = torch.empty(1, device="cpu"), torch.empty(1, device="cpu")
     parameter.grad = tensor if is_gradient else None
     return _count_users(tensor)
+
+
+def host_buffer(shape: Sequence[int], dtype: torch.dtype, *, for_gpu: bool) -> Tensor:
+    """Returns an uninitialized CPU tensor. One `for_gpu` is pinned, which makes copies several times as fast."""
+    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=for_gpu)
+
+
+def host_copy(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Returns a contiguous copy of a dense tensor on the CPU."""
+    return host_buffer(tensor.shape, dtype or tensor.dtype, for_gpu=tensor.is_cuda).copy_(tensor.detach())
 
 
 def as_floats(tensor: Tensor) -> NDArray[Any]:

@@ -18,6 +18,7 @@ from .._parallel.clipping import watch_clipping
 from .._parallel.error_feedback import ErrorFeedback, can_quantize, check_optimizer, check_updates, mark_as_averaged
 from .._parallel.group import Header
 from .._parallel.replica import optimized_parameters
+from .._tensor_memory import host_copy
 from .._tensor_summary import magnitude
 from .job import Job
 from .process_group import ElasticProcessGroup
@@ -74,7 +75,7 @@ class Compression:
                 each.undo_if_discarded(parameter.grad)
 
         def average(headers: list[Header]) -> tuple[Tensor, dict[int, NDArray[np.float32]] | None]:
-            total = gradients.to("cpu", torch.float32, copy=True)
+            total = host_copy(gradients, torch.float32)
             divisor = max(1, sum(header["is_counted"] for header in headers))
             bounds = np.sum([header["magnitudes"] for header in headers], axis=0)
             overflows = not isfinite(bounds.max())  # Quantization would hide that from GradScaler.

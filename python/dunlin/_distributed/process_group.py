@@ -18,6 +18,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from .._parallel.group import Header
 from .._parallel.hooks import eager
+from .._tensor_memory import host_copy
 from .job import Job
 
 T = TypeVar("T")
@@ -228,7 +229,7 @@ class ElasticProcessGroup(ProcessGroup):
         is_sum = kind in ("SUM", "AVG")
 
         def sum_values(headers: list[Header]) -> tuple[Tensor, dict[int, Tensor], list[Header]]:
-            total = tensor.detach().to("cpu", wide, copy=True, memory_format=torch.contiguous_format)
+            total = host_copy(tensor, wide)
             self._job.group.sum(total.view(-1).numpy())
             return total, {}, headers
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
+from .._tensor_memory import host_buffer
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import consistency, outer_momentum, state
@@ -78,7 +79,8 @@ class Averaging(Strategy):
             for slot in self.replica.slots
             if slot.parameter.requires_grad or slot in optimized or slot in self._views
         ]
-        self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
+        size, has_gpu = sum(slot.parameter.numel() for slot in slots), any(slot.parameter.is_cuda for slot in slots)
+        self._flat = host_buffer([size], torch.float32, for_gpu=has_gpu).zero_().numpy()
         self._views = _split(torch.from_numpy(self._flat), slots)
 
     def reset(self) -> None:

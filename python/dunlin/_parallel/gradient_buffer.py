@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from .._tensor_memory import as_floats, owns_memory
+from .._tensor_memory import as_floats, host_buffer, owns_memory
 from .group import Segment
 
 #: The size below which copying a gradient is faster than checking whether that can be avoided.
@@ -33,7 +33,7 @@ class GradientBuffer:
         dtype = torch.promote_types(parameter.dtype, torch.float32)
         if (self._tensor.shape, self._tensor.dtype) != (parameter.shape, dtype):
             with torch.inference_mode(False):  # Later rounds write to the buffer too.
-                self._replace(torch.empty(parameter.shape, dtype=dtype, device="cpu"))
+                self._replace(host_buffer(parameter.shape, dtype, for_gpu=parameter.is_cuda))
         gradient = parameter.grad
         if gradient is None or not contributes:
             self._tensor.zero_()

@@ -63,5 +63,5 @@ class LoadDetector:
 
 def _distance(slot: Slot, copy: Tensor) -> float:
     """Return the norm of the difference. Equal infinities, as in an attention mask, do not differ."""
-    distance = float(torch.dist(slot.parameter.detach().to(copy), copy))
+    distance = float(torch.dist(slot.parameter.detach().to(copy.dtype), copy.to(slot.parameter.device)))
     return 0.0 if isnan(distance) and has_values(slot.parameter, copy) else distance

@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._tensor_memory import host_copy
 from .._torch_state import MemoryReader
 from .nested import rebuild
 
@@ -115,7 +116,8 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 def raw_bytes(tensor: Tensor) -> Bytes:
     """Returns `flat_bytes` as a NumPy array."""
-    return np.asarray(flat_bytes(tensor).cpu().numpy())
+    flat = flat_bytes(tensor)
+    return np.asarray((flat if flat.is_cpu else host_copy(flat)).numpy())
 
 
 class ChunkWriter:

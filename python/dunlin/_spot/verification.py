@@ -571,7 +571,7 @@ def _norm(tensor: Tensor) -> float:
     """Returns the norm of the finite values, computed in float64."""
     if _is_plain_float32(tensor) and isfinite(squares := squared_norm(tensor.detach().contiguous().view(-1).numpy())):
         return sqrt(squares)
-    return float(tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0).norm())
+    return float(_as_float64(tensor).nan_to_num(0, 0, 0).norm())
 
 
 def _distance(first: Tensor | None, second: Tensor | None) -> float:
@@ -579,7 +579,14 @@ def _distance(first: Tensor | None, second: Tensor | None) -> float:
         return sum(map(_norm, tensors([first, second])))
     if _is_plain_float32(first) and _is_plain_float32(second):
         return _norm(first - second)  # the difference of close values is exact
-    return _norm(first.to_dense().real.cpu().double() - second.to_dense().real.cpu().double())
+    wide = _as_float64(first)
+    return _norm(wide - _as_float64(second).to(wide.device))
+
+
+def _as_float64(tensor: Tensor) -> Tensor:
+    """Returns the real parts in float64, which other accelerators than CUDA's may lack."""
+    values = tensor.detach().to_dense().real
+    return (values if values.is_cuda else values.cpu()).double()
 
 
 def _is_plain_float32(tensor: Tensor) -> bool:
