@@ -291,7 +291,7 @@ class Backend:
         if is_sharded(optimizer):
             unsupported("ZeroRedundancyOptimizer")
         if not self._model_count and job.world_size > 1:
-            unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
+            self._check_step_without_ddp()
         # Local SGD averages only the model's own parameters, and a wrapper saves the optimizer that it steps.
         if not job.training.track(optimizer, accepts_masters=self._local_sgd is None and not job.is_stepping):
             if self._local_sgd is not None:
@@ -305,6 +305,16 @@ class Backend:
             ddp = self._new_models.pop()
             setattr(ddp, _buffer_option(ddp), False)
         return closure if self._local_sgd is None else self._local_sgd.before_step(optimizer, closure)
+
+    def _check_step_without_ddp(self) -> None:
+        """Accept a local step, such as a warm-up, but not one with gradients that the script may have averaged."""
+        if self.job.has_reduced_floats:
+            unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
+        self.job.group.warn_once(
+            "no DDP",
+            "an optimizer has stepped before the script created a DistributedDataParallel model. --strategy and "
+            "--compression do not apply to such steps, so each rank trains on its own until then",
+        )
 
     def _after_step(self, optimizer: Optimizer) -> None:
         job = self.job

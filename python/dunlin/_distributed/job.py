@@ -57,6 +57,8 @@ class Job:
         #: Whether this rank has data, and whether it counts toward the mean of the gradients. Only ``ddp.join()``
         #: changes these.
         self.has_data = self.is_counted = True
+        #: Whether a collective has reduced several floats at once, as a script does that averages its own gradients.
+        self.has_reduced_floats = False
         #: The number of process groups so far. All ranks create them in the same order.
         self.process_groups = 0
         self.is_communicating = self.has_left = False

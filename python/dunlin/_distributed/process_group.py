@@ -227,6 +227,7 @@ class ElasticProcessGroup(ProcessGroup):
         operation = _describe(f"{name} {kind}", tensor)
         wide = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
         is_sum = kind in ("SUM", "AVG")
+        self._job.has_reduced_floats |= tensor.is_floating_point() and tensor.numel() > 1
 
         def sum_values(headers: list[Header]) -> tuple[Tensor, dict[int, Tensor], list[Header]]:
             total = host_copy(tensor, wide)

@@ -1666,6 +1666,21 @@ def test_state_is_saved_if_the_job_cannot_continue(tmp_path, fault, min_workers,
     torch.testing.assert_close(list(state["models"][0].values()), reference(6))
 
 
+def warm_up_and_train():
+    optimizer = sgd(model := mlp())
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(model, optimizer, map(batch, range(2)))
+    train(DistributedDataParallel(model), optimizer, map(batch, range(2, 6)))
+    return parameters(model), sum("stepped before the script created" in str(each.message) for each in caught)
+
+
+def test_steps_before_ddp_stay_local_as_with_gloo():
+    settings = [Settings("allreduce"), None]
+    found, expected = (launch(in_group, each, warm_up_and_train) for each in settings)
+    torch.testing.assert_close(found, [(weights, 1) for weights, _ in expected])
+
+
 def unsupported_features():
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -1689,6 +1704,7 @@ def unsupported_features():
         dist.all_reduce(torch.ones(2).to_sparse())
     with rejected("FSDP"):
         cross_entropy(fully_shard(mlp())(batch(0)[0]), batch(0)[1]).backward()
+    dist.all_reduce(torch.ones(16, 6))
     with rejected("training without DistributedDataParallel"):
         sgd(mlp()).step()
     with rejected("needs torch.float32"):
