@@ -2,7 +2,8 @@
 //! times.
 //!
 //! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
-//! before they are rounded.
+//! before they are rounded. There is a warning instead if an origin cannot help: if it would spoil many other values of
+//! the column, or if the values are 64-bit integers that even an `f64` rounds.
 //!
 //! The result does not depend on how the rows are ordered or split.
 
@@ -10,6 +11,7 @@ use super::collective::Group;
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
 const WARNING_THRESHOLD: f64 = 1e-3;
@@ -31,6 +33,10 @@ const MAX_COLUMNS: usize = 1 << 14;
 const MAX_HISTOGRAMS: usize = 256;
 /// The number of bins beyond which a column is too varied to be tracked. For Unix times, they cover 17 years.
 const MAX_BINS: usize = 512;
+/// The number of values from which a band among many small ones is unlikely to be a coincidence.
+const MIN_MINOR_BAND_VALUES: u64 = 8;
+/// The magnitudes of the 64-bit integers that double precision may round, such as Unix times in nanoseconds.
+const WIDE_INTEGERS: Range<f64> = (1u64 << f64::MANTISSA_DIGITS) as f64..u64::MAX as f64;
 
 /// The ratio of maximum to minimum below which two columns may be times. Amounts vary more.
 const MAX_PAIR_RATIO: f64 = 1.5;
@@ -103,6 +109,28 @@ impl Summary {
         // A range below this limit is only arithmetic noise in a constant column.
         if range > f64::max(1e-6, 1e-15 * self.max.abs()) { self.max_error / range } else { 0.0 }
     }
+
+    /// Returns the summary of the values before `origin` was subtracted.
+    fn unshifted(self, origin: f64) -> Summary {
+        Summary { min: self.min + origin, max: self.max + origin, pivot: self.pivot + origin, ..self }
+    }
+
+    /// Returns the most by which the conversion to double precision has changed the values, if they were 64-bit integers.
+    fn integer_error(&self) -> f64 {
+        let magnitude = self.min.abs().max(self.max.abs());
+        if WIDE_INTEGERS.contains(&magnitude) { (magnitude.next_up() - magnitude) / 2.0 } else { 0.0 }
+    }
+}
+
+/// Returns the band of adjacent `bins` that has the most values.
+fn fullest_band(bins: &[Summary]) -> Option<Summary> {
+    let bands = (0..bins.len()).flat_map(|first| {
+        bins[first..].iter().scan(Summary::EMPTY, |band, bin| {
+            *band = band.union(*bin);
+            band.is_band().then_some(*band)
+        })
+    });
+    bands.max_by_key(|band| band.count)
 }
 
 /// A histogram of the large values of a column. It finds a band despite outliers, such as 0 for an unknown date.
@@ -156,17 +184,23 @@ impl Histogram {
 
     /// Returns the column if adjacent bins form a band with three quarters of its values.
     fn column(&self, index: u32, rows: u64) -> Option<Column> {
-        let bands = (0..self.bins.len()).flat_map(|first| {
-            self.bins[first..].iter().scan(Summary::EMPTY, |band, bin| {
-                *band = band.union(*bin);
-                band.is_band().then_some(*band)
-            })
-        });
-        let band = bands.max_by_key(|band| band.count)?;
+        let band = fullest_band(&self.bins)?;
         let large = self.large_values()?;
         // Small values were not recorded, and zeros stand in for them.
         let all = large.union(Summary::zeros(rows.saturating_sub(self.missing_count + large.count)));
         (4 * band.count >= 3 * all.count).then_some(Column { index, band, all })
+    }
+
+    /// Returns the band with three quarters of the values that cannot be placeholders, however many those are. Small values
+    /// may be placeholders, and so may the most frequent large one.
+    fn band_among_placeholders(&self) -> Option<Summary> {
+        let mut bins = self.bins.clone();
+        let constant = (0..bins.len()).filter(|bin| bins.len() > 1 && bins[*bin].min == bins[*bin].max);
+        if let Some(placeholder) = constant.max_by_key(|bin| bins[*bin].count) {
+            bins.remove(placeholder);
+        }
+        let count: u64 = bins.iter().map(|bin| bin.count).sum();
+        fullest_band(&bins).filter(|band| band.count >= MIN_MINOR_BAND_VALUES && 4 * band.count >= 3 * count)
     }
 }
 
@@ -251,9 +285,21 @@ pub(crate) struct PrecisionCheck {
     bands: Vec<(u32, Summary)>,
     /// These include the values in `bands`, because a band cannot be divided into bins when its first outlier arrives.
     histograms: Histograms,
+    /// The non-zero origins that have been subtracted from the rows, by ascending column.
+    origins: Vec<(u32, f64)>,
+    /// The columns whose origins are among the [`WIDE_INTEGERS`], each with its origin and the values near it.
+    wide_columns: Vec<(u32, f64, Summary)>,
 }
 
 impl PrecisionCheck {
+    /// Creates a check for rows from which these `origins` have been subtracted.
+    pub(crate) fn new(origins: &[f64]) -> PrecisionCheck {
+        let SparseOrigins(origins) = SparseOrigins::new(origins, usize::MAX);
+        let wide_origins = origins.iter().filter(|(_, origin)| WIDE_INTEGERS.contains(&origin.abs()));
+        let wide_columns = wide_origins.map(|&(column, origin)| (column, origin, Summary::EMPTY)).collect();
+        PrecisionCheck { origins, wide_columns, ..PrecisionCheck::default() }
+    }
+
     /// Adds a row. NaN stands for a missing value.
     #[inline]
     pub(crate) fn add_dense<T: Copy + Into<f64>>(&mut self, row: &[T]) {
@@ -287,6 +333,13 @@ impl PrecisionCheck {
             band.is_band()
         });
         self.bands.shrink_to_fit();
+        for (column, origin, values) in &mut self.wide_columns {
+            let value = value_of(*column);
+            // This excludes placeholders and missing values.
+            if value.abs() < origin.abs() / 2.0 {
+                *values = values.union(Summary::of(value));
+            }
+        }
         let is_small = |value: f64| value.abs() < MIN_MAGNITUDE_WITH_OUTLIERS;
         // Unlike `all`, this is vectorized.
         if entries.clone().fold(true, |are_small, (_, value)| are_small & is_small(value)) {
@@ -299,6 +352,12 @@ impl PrecisionCheck {
 
     fn band(&self, column: u32) -> Option<Summary> {
         self.bands.binary_search_by_key(&column, |band| band.0).ok().map(|position| self.bands[position].1)
+    }
+
+    fn origin(&self, column: u32) -> f64 {
+        self.origins
+            .binary_search_by_key(&column, |origin| origin.0)
+            .map_or(0.0, |index| self.origins[index].1)
     }
 
     /// Combines the `checks` of the local splits with those of the other ranks. All ranks must call this.
@@ -320,6 +379,9 @@ impl PrecisionCheck {
                 other.band(*column).inspect(|theirs| *band = band.union(*theirs)).is_some() && band.is_band()
             });
             self.histograms.merge(other.histograms);
+            for ((.., values), (.., theirs)) in self.wide_columns.iter_mut().zip(other.wide_columns) {
+                *values = values.union(theirs);
+            }
         }
     }
 
@@ -379,7 +441,8 @@ impl PrecisionCheck {
             )
         };
         let affected = self.affected(options);
-        let message = affected.iter().take(5).map(describe).collect::<Vec<_>>().join("; ");
+        let problems = affected.iter().map(describe).chain(self.problems_despite_origins(&affected, &name));
+        let message = problems.take(5).collect::<Vec<_>>().join("; ");
         if options.kind.is_some()
             && affected
                 .iter()
@@ -390,7 +453,7 @@ impl PrecisionCheck {
         let lost_difference = || {
             let ([first, second], error) = self.find_rounded_pair()?;
             Some(format!(
-                "single precision changes the values of columns {:?} and {:?} by up to {error}; if their difference \
+                "rounding changes the values of columns {:?} and {:?} by up to {error}; if their difference \
                  matters, as for a start and an end time, replace one of them with it",
                 name(first),
                 name(second)
@@ -399,16 +462,69 @@ impl PrecisionCheck {
         Ok((!message.is_empty()).then_some(message).or_else(lost_difference))
     }
 
+    /// Describes the columns whose rounding is noticeable, but for which no origin is a remedy. It skips the `affected` ones.
+    fn problems_despite_origins(&self, affected: &[Column], name: &dyn Fn(usize) -> String) -> Vec<String> {
+        let is_unaffected =
+            |index: u32| affected.binary_search_by_key(&index, |column| column.index).is_err();
+        let histograms = (0..).zip(&self.histograms.columns).filter(|(index, _)| is_unaffected(*index));
+        let bands =
+            histograms.filter_map(|(index, histogram)| Some((index, histogram.band_among_placeholders()?)));
+        let (mut problems, mut integers) = (Vec::new(), self.wide_values());
+        for (index, band) in bands {
+            let origin = self.origin(index);
+            let Summary { count, min, max, max_error, .. } = band.unshifted(origin);
+            // A band near the limit of the histogram may be the tail of the small values, and an origin turns placeholders
+            // such as 0 and -1 into a band.
+            if min.abs().min(band.min.abs()) < 2.0 * MIN_MAGNITUDE_WITH_OUTLIERS {
+                continue;
+            }
+            if band.relative_error() > WARNING_THRESHOLD {
+                problems.push(format!(
+                    "column {:?} has {count} values from {min} to {max}, and single precision changes them by up to {}; \
+                     write any placeholders among its other values as missing, and subtract {min} from the rest",
+                    name(index as usize),
+                    max_error as f32
+                ));
+            } else if origin == 0.0 && max_error > 0.0 {
+                // An exact value, such as 2⁶³ for the largest integer, is a placeholder.
+                integers.push((index as usize, band));
+            }
+        }
+        for (index, values) in integers {
+            let (Summary { min, max, .. }, error) = (values, values.integer_error());
+            if error > WARNING_THRESHOLD * (max - min) {
+                problems.push(format!(
+                    "column {:?} has values from {min:.0} to {max:.0} in double precision, which changes integers of this \
+                     size by up to {error}; if such differences matter, subtract {min:.0} from it in integer arithmetic",
+                    name(index)
+                ));
+            }
+        }
+        problems
+    }
+
+    /// Returns the values of the `wide_columns` as they are in the input.
+    fn wide_values(&self) -> Vec<(usize, Summary)> {
+        let columns = self.wide_columns.iter().filter(|(.., values)| values.count > 0);
+        columns.map(|(index, origin, values)| (*index as usize, values.unshifted(*origin))).collect()
+    }
+
     /// Returns two columns with narrow, overlapping ranges in which rounding loses whole units, and the larger error. That may be
     /// little for their ranges, but much for their difference.
     fn find_rounded_pair(&self) -> Option<([usize; 2], f32)> {
         let columns = self.histograms.columns.iter().enumerate();
         let summaries = columns.filter_map(|(index, histogram)| Some((index, histogram.large_values()?)));
+        let wide = self.wide_values().into_iter().map(|(index, values)| {
+            (index, Summary { max_error: values.max_error + values.integer_error(), ..values })
+        });
         let rounded: Vec<(usize, Summary)> = summaries
+            .chain(wide)
             .filter(|(_, values)| values.max_error >= 1.0 && values.max < MAX_PAIR_RATIO * values.min)
             .collect();
         rounded.iter().enumerate().find_map(|(position, (first, one))| {
-            let overlaps = |(_, other): &&(usize, Summary)| one.min < other.max && other.min < one.max;
+            let overlaps = |(second, other): &&(usize, Summary)| {
+                second != first && one.min < other.max && other.min < one.max
+            };
             let (second, other) = rounded[position + 1..].iter().find(overlaps)?;
             Some(([*first, *second], one.max_error.max(other.max_error) as f32))
         })
@@ -525,6 +641,64 @@ mod tests {
                 assert_eq!(origin(date), expected, "{placeholders} times {placeholder}");
             }
         }
+    }
+
+    /// Returns the warning about a column of 1,000 rows with this `origin`, after checking that the splits do not matter.
+    fn warning(origin: f64, value: impl Fn(i64) -> i64) -> Option<String> {
+        let values: Vec<f64> = (0..1000).map(|row| value(row) as f64 - origin).collect();
+        let [whole, split] = [1000, 7].map(|split_rows| {
+            let checks = values.chunks(split_rows).map(|values| {
+                let mut check = PrecisionCheck::new(&[origin]);
+                values.iter().for_each(|value| check.add_dense(&[*value]));
+                check
+            });
+            let check = PrecisionCheck::merge_all(checks, Group::single()).unwrap();
+            check.finish("rows", &ReadOptions::default(), |column| column.to_string()).unwrap()
+        });
+        assert_eq!(whole, split);
+        whole
+    }
+
+    #[test]
+    fn rounded_values_among_many_placeholders_give_a_warning() {
+        for placeholder in [0, -1, 9_999_999_999, i64::MIN] {
+            for times in [20, 200, 700] {
+                let text = warning(0.0, |row| if row < times { 1_700_000_001 + row } else { placeholder });
+                let expected = format!("has {times} values from 1700000001 to {}", 1_700_000_000 + times);
+                assert!(
+                    text.as_ref().is_some_and(|text| text.contains(&expected)),
+                    "{placeholder}: {text:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn placeholders_give_no_warning_if_the_other_values_are_accurate() {
+        let with_zeros = |value: fn(i64) -> i64| move |row| if row % 2 == 0 { 0 } else { value(row) };
+        assert_eq!(warning(0.0, with_zeros(|row| 202_401 + row % 12)), None);
+        assert_eq!(warning(0.0, with_zeros(|row| 1_700_000_001 + row * 1000)), None);
+        assert_eq!(warning(0.0, with_zeros(|_| 1_700_000_001)), None);
+        assert_eq!(warning(0.0, with_zeros(|_| i64::MAX)), None);
+        assert_eq!(warning(0.0, |row| if row < 3 { 1_700_000_001 + row } else { row }), None);
+        assert_eq!(
+            warning(1.7e9 + 1.0, |row| if row < 600 { 1_700_000_001 + row } else { -(row % 2) }),
+            None
+        );
+    }
+
+    #[test]
+    fn integers_that_double_precision_rounds_give_a_warning() {
+        const START: i64 = 1_700_000_000_123_456_789;
+        let is_reported = |text: Option<String>| text.is_some_and(|text| text.contains("size by up to 128;"));
+        // The error of 128 is 0.1% of a range of 128,000.
+        for (step, expected) in [(0, true), (1, true), (120, true), (140, false), (1 << 30, false)] {
+            assert_eq!(is_reported(warning(START as f64, |row| START + row * step)), expected, "step {step}");
+            let with_zeros = |row| if row % 3 == 2 { 0 } else { START + row * step };
+            assert_eq!(is_reported(warning(START as f64, with_zeros)), expected, "step {step}");
+        }
+        assert!(is_reported(warning(0.0, |row| -START - row)));
+        assert_eq!(warning((START / 1000) as f64, |row| START / 1000 + row), None);
     }
 
     #[test]

@@ -80,8 +80,8 @@ fn parse(
 ) -> Result<(RowBuilder, LabelIndex, PrecisionCheck)> {
     let (Reader { options, training_data, .. }, mut report_progress) = (reader, group.progress_reporter());
     let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
+    let (mut precision, mut entries) = (PrecisionCheck::new(origins), Vec::new());
     let origins = SparseOrigins::new(origins, training_data.map_or(usize::MAX, |data| data.shape.columns));
-    let (mut precision, mut entries) = (PrecisionCheck::default(), Vec::new());
     let first_index = u64::from(!options.zero_based);
     input.concatenate_files(None);
     input.for_each_line(|line| {

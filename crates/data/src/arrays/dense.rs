@@ -71,19 +71,12 @@ impl Reader<'_> {
         };
         let (mut origins, mut notes) = (origins(values, columns, options, training_data), Notes::default());
         if training_data.is_none() && !self.legacy_rules {
-            let (mut precision, mut shifted) = (PrecisionCheck::default(), Vec::new());
-            for row in values.chunks_exact(columns) {
-                if origins.is_empty() {
-                    precision.add_dense(row);
-                } else {
-                    shifted.clear();
-                    shifted.extend(row.iter().zip(&origins).map(|(value, origin)| (*value).into() - origin));
-                    precision.add_dense(&shifted);
-                }
+            let mut precision = check_precision(values, columns, &origins);
+            if precision.move_origins(&mut origins, options) {
+                origins.resize(columns, 0.0);
+                precision = check_precision(values, columns, &origins);
             }
-            if !precision.move_origins(&mut origins, options) {
-                notes.add_remarks(precision.finish("the array", options, |column| column.to_string())?);
-            }
+            notes.add_remarks(precision.finish("the array", options, |column| column.to_string())?);
         }
         if !origins.is_empty() {
             origins.resize(columns, 0.0); // The one-hot features of a table have no origin.
@@ -187,6 +180,21 @@ impl SparseRows {
         let row = self.offsets.partition_point(|offset| *offset as usize <= entry) - 1;
         (row, self.columns[entry] as usize)
     }
+}
+
+/// Checks the `values` minus the `origins`, of which there is one per column or none.
+fn check_precision<T: Copy + Into<f64>>(values: &[T], columns: usize, origins: &[f64]) -> PrecisionCheck {
+    let (mut precision, mut shifted) = (PrecisionCheck::new(origins), Vec::new());
+    for row in values.chunks_exact(columns) {
+        if origins.is_empty() {
+            precision.add_dense(row);
+        } else {
+            shifted.clear();
+            shifted.extend(row.iter().zip(origins).map(|(value, origin)| (*value).into() - origin));
+            precision.add_dense(&shifted);
+        }
+    }
+    precision
 }
 
 /// Returns the origin of each column, by the same rule as for CSV tables. The origin is the column's first

@@ -78,7 +78,19 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
     /// Returns the offset to subtract from each column so that single precision preserves its variation;
     /// empty if no column needs one.
     fn origins(&self, options: &ReadOptions, notes: &mut Notes) -> Result<Vec<f64>> {
-        let mut precision = PrecisionCheck::default();
+        let (mut precision, mut origins) = (self.check_precision(&[]), Vec::new());
+        if precision.move_origins(&mut origins, options) {
+            origins.resize(self.columns, 0.0);
+            let (offsets, indices, values) = &self.subtract(&SparseOrigins::new(&origins, self.columns));
+            precision = Csr { offsets, indices, values, columns: self.columns }.check_precision(&origins);
+        }
+        notes.add_remarks(precision.finish("the sparse matrix", options, |column| column.to_string())?);
+        Ok(origins)
+    }
+
+    /// Checks the values, from which `origins` have been subtracted.
+    fn check_precision(&self, origins: &[f64]) -> PrecisionCheck {
+        let mut precision = PrecisionCheck::new(origins);
         for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
             let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
             let entries = indices.iter().zip(values).map(|(column, value)| (*column as u32, (*value).into()));
@@ -86,13 +98,7 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
                 indices.binary_search(&(column as i32)).map_or(0.0, |entry| values[entry].into())
             });
         }
-        let mut origins = Vec::new();
-        if precision.move_origins(&mut origins, options) {
-            origins.resize(self.columns, 0.0);
-        } else {
-            notes.add_remarks(precision.finish("the sparse matrix", options, |column| column.to_string())?);
-        }
-        Ok(origins)
+        precision
     }
 
     /// Returns the CSR offsets, column indices and values of the matrix after subtracting `origins` from

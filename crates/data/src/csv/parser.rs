@@ -123,7 +123,8 @@ impl<'a> RowParser<'a> {
             _ => FastColumn::Other,
         });
         let has_vectors = plan.roles.iter().any(|role| matches!(role, Role::Vector(_)));
-        let precision = (training_data.is_none() && !reader.legacy_rules).then(PrecisionCheck::default);
+        let precision = (training_data.is_none() && !reader.legacy_rules)
+            .then(|| PrecisionCheck::new(&plan.names.origins));
         let char_ngrams = match reader.text_schema() {
             Some(text) => text.char_ngrams,
             None => TextSchema::new(Vec::new(), options).char_ngrams,
