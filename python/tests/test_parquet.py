@@ -516,6 +516,17 @@ def cli_messages(*arguments):
     return result.returncode, result.stderr
 
 
+@pytest.mark.parametrize("other", ["unit", "zone", "text"])
+def test_parts_that_spell_a_hashed_timestamp_differently_give_a_warning(tmp_path: Path, other: str) -> None:
+    times = pd.date_range("2024-01-01", periods=500, freq="h", unit="ms")
+    others = {"unit": times.as_unit("ns"), "zone": times.tz_localize("UTC"), "text": times.strftime("%F %T")}
+    for name, values in {"a": times, "b": others[other][-30:]}.items():
+        pq.write_table(pa.table({"time": values, "label": np.arange(len(values)) % 2}), tmp_path / f"{name}.parquet")
+    options = "--categorical=time", "--hash-bits=16", "--workers=2"
+    code, messages = cli_messages("train", "logistic", "--train", tmp_path, *options)
+    assert (code, "has timestamps in different formats" in messages) == (0, other != "unit")
+
+
 def test_new_data_whose_times_may_have_another_unit_gives_a_warning(tmp_path):
     days = pd.Series(pd.date_range("2024-01-01", periods=90))
     waits = days - days[0]

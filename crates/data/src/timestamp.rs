@@ -3,7 +3,8 @@
 //! The *standard form* is that of the Python package: `2024-01-31`, `2024-01-31 10:00:00.250000` or, for any time zone,
 //! `2024-01-31 09:00:00+00:00`.
 
-use chrono::{DateTime, NaiveDateTime, NaiveTime, Timelike};
+use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
+use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 
 const UTC_SUFFIX: &str = "+00:00";
@@ -67,6 +68,61 @@ pub(crate) fn standardize(text: &str) -> Option<String> {
 /// Works like [`standardize`], but omits the time zone, as a program does that stores UTC as naive timestamps.
 pub(crate) fn standardize_as_naive(text: &str) -> Option<String> {
     parse(text).map(|(time, _)| to_text(time, false))
+}
+
+/// The way in which a date or a timestamp is written. Lengths are in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Notation {
+    /// The character between the date and the time.
+    separator: Option<u8>,
+    /// The length of the time, with its separator.
+    time_length: u8,
+    /// The length that remains without the trailing zeros and their punctuation.
+    significant_length: u8,
+    zone_length: u8,
+}
+
+impl Notation {
+    /// Returns the notation of `text` if it has the shape of an ISO 8601 date or timestamp.
+    #[inline]
+    pub(crate) fn of(text: &str) -> Option<Notation> {
+        let rest = text.as_bytes().get("0000-00-00".len()..).filter(|_| starts_like_date(text))?;
+        let separator = rest.first().copied();
+        let digits = rest.iter().skip(1).take_while(|byte| matches!(byte, b'0'..=b':' | b'.')).count();
+        let (time, zone) = rest.split_at(rest.len().min(1 + digits));
+        let last_significant = time.iter().rposition(|byte| matches!(byte, b'1'..=b'9'));
+        let is_valid = matches!(separator, None | Some(b' ' | b'T'))
+            && time.len() <= " 00:00:00.000000000".len()
+            && matches!(zone, [] | [b'Z'] | [b'+' | b'-', ..])
+            && zone.len() <= UTC_SUFFIX.len();
+        is_valid.then(|| Notation {
+            separator,
+            time_length: time.len() as u8,
+            significant_length: last_significant.map_or(0, |last| last as u8 + 1),
+            zone_length: zone.len() as u8,
+        })
+    }
+
+    /// Returns whether the two cannot come from one format. Different lengths alone do not show that, because many formats
+    /// omit trailing zeros.
+    pub(crate) fn conflicts_with(self, other: Notation) -> bool {
+        let keeps_zeros = |longer: Notation, shorter: Notation| {
+            (longer.significant_length..longer.time_length).contains(&shorter.time_length)
+        };
+        self.separator.zip(other.separator).is_some_and(|(one, other)| one != other)
+            || self.zone_length != other.zone_length
+            || keeps_zeros(self, other)
+            || keeps_zeros(other, self)
+    }
+}
+
+/// Returns whether `text` is an ISO 8601 date or timestamp.
+pub(crate) fn is_valid(text: &str) -> bool {
+    parse_as_naive(text).is_some()
+}
+
+fn parse_as_naive(text: &str) -> Option<NaiveDateTime> {
+    parse(text).map(|(time, _)| time).or_else(|| Some(text.parse::<NaiveDate>().ok()?.into()))
 }
 
 /// Parses a timestamp, and returns whether it has a time zone. If so, it is converted to UTC.

@@ -12,8 +12,9 @@ use super::parser::ParsedSplit;
 use super::vocabulary::{canonical, normalize};
 use crate::columnar::directory_values;
 use crate::messages::excerpt;
+use crate::spellings::find_equivalent;
 use crate::splits::Splits;
-use crate::{LoadedData, Reader};
+use crate::{LoadedData, Reader, timestamp};
 use dunlin_error::Result;
 use dunlin_text::{Row, is_missing};
 use serde::{Deserialize, Serialize};
@@ -119,6 +120,7 @@ impl<'a> FormatCheck<'a> {
                     &column.name,
                     find_similar(column.sample.iter().map(|(_, value)| value)),
                 ));
+                remarks.extend(column.timestamp_warning());
                 loaded.schema.hashed_values.insert(column.name.clone(), column.summarize(earlier));
             }
         }
@@ -153,6 +155,28 @@ impl HashedColumn<'_> {
             self.name,
             excerpt(first.as_bytes()),
             excerpt(second.as_bytes())
+        ))
+    }
+
+    /// Returns a warning if the column has timestamps in two formats, which give the same time different features.
+    fn timestamp_warning(&self) -> Option<String> {
+        let notations = self.sample.notations.iter().filter(|(_, value)| timestamp::is_valid(value));
+        let notations: Vec<_> = notations.collect();
+        let conflict = notations.iter().find_map(|(notation, value)| {
+            let (_, other) = notations.iter().find(|(other, _)| notation.conflicts_with(**other))?;
+            Some([value.as_str(), other.as_str()])
+        });
+        // Two offsets may be those of summer and winter, so they count only if the same time occurs with both.
+        let same_time = || {
+            let sampled: Vec<&str> = self.sample.iter().map(|(_, value)| value).collect();
+            let values = self.first_values.iter().chain(&sampled).map(|value| (0, *value));
+            find_equivalent(values, |value| value.into()).remove(&0)
+        };
+        let [one, other] = conflict.or_else(same_time)?;
+        Some(format!(
+            "column {:?} is hashed, and has timestamps in different formats, such as {one:?} and {other:?}, so equal times \
+             do not match; use the same format and type in all files",
+            self.name
         ))
     }
 
@@ -301,6 +325,27 @@ mod tests {
                 trained != new
             );
         }
+    }
+
+    #[test]
+    fn two_formats_of_timestamps_in_the_training_data_are_reported() {
+        let options = options();
+        let is_reported = |values: &[&str]| {
+            let rows = (0..3000).map(TIMESTAMP).filter(|_| values.len() == 1);
+            let rows = rows.chain(values.iter().map(|value| value.to_string()));
+            read(Reader::new(&options), rows).notes.warnings().concat().contains("in different formats")
+        };
+        for time in ["T11:00:00", " 11:00", " 11:00:00.000", " 11:00:00Z", " 11:00:00+00:00"] {
+            assert!(is_reported(&[&format!("2025-02-03{time}")]), "{time}");
+        }
+        for time in ["", " 11:00:00.250000", " 11:00:00.000000001", " 11:00-12:00", " gate 4", "-1000"] {
+            assert!(!is_reported(&[&format!("2025-02-03{time}")]), "{time}");
+        }
+        assert!(is_reported(&["2025-02-03", "2025-02-04 00:00:00"]));
+        assert!(is_reported(&["2025-02-03 11:00:00.250", "2025-02-04 11:00:00.125000"]));
+        assert!(!is_reported(&["2025-02-03 11:00:00.25", "2025-02-04 11:00:00.125", "2025-02-04 11:00:00"]));
+        assert!(is_reported(&["2025-02-03 11:00:00+01:00", "2025-02-03 10:00:00+00:00"]));
+        assert!(!is_reported(&["2025-02-03 11:00:00+01:00", "2025-07-03 11:00:00+02:00"]));
     }
 
     #[test]

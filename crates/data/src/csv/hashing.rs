@@ -5,6 +5,7 @@ use super::columns::Plan;
 use super::vocabulary::{canonical, is_boolean, normalize};
 use crate::Reader;
 use crate::spellings::is_in_scientific_notation;
+use crate::timestamp::Notation;
 use dunlin_text::is_missing_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -58,6 +59,9 @@ impl Hashing {
     pub(super) fn feature(&mut self, column: usize, value: &str) -> u32 {
         if is_in_scientific_notation(value) {
             self.rounded.entry(column).or_insert_with(|| value.into());
+        }
+        if let Some(notation) = Notation::of(value) {
+            self.samples[column].add_notation(notation, value);
         }
         let spelling = if self.normalizes { normalize(value) } else { canonical(value) };
         self.hash(column, spelling.as_bytes())
@@ -121,9 +125,15 @@ pub(super) struct ValueSample {
     pub(super) sketch: Sketch,
     /// The value in each bucket that is not empty.
     values: BTreeMap<usize, String>,
+    /// The first value in each notation of timestamps. Unlike the sketch, these cover all values.
+    pub(super) notations: BTreeMap<Notation, String>,
 }
 
 impl ValueSample {
+    fn add_notation(&mut self, notation: Notation, value: &str) {
+        self.notations.entry(notation).or_insert_with(|| value.into());
+    }
+
     #[inline(always)]
     fn add(&mut self, hash: u64, value: &[u8]) {
         if self.sketch.contains(hash) == Some(false) {
@@ -139,6 +149,7 @@ impl ValueSample {
 
     pub(super) fn merge(&mut self, other: &ValueSample) {
         other.iter().for_each(|(hash, value)| self.add(hash, value.as_bytes()));
+        other.notations.iter().for_each(|(notation, value)| self.add_notation(*notation, value));
     }
 
     /// Returns the hashes and their values.
