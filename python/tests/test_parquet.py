@@ -516,6 +516,72 @@ def cli_messages(*arguments):
     return result.returncode, result.stderr
 
 
+@pytest.mark.parametrize("cluster", ["threads", "processes"])
+def test_a_file_that_contradicts_its_directory_gives_a_warning(tmp_path: Path, cluster: str) -> None:
+    for year, stored in {2023: [2023] * 4, 2024: [2024, 2024, 2024, 1999], 2025: [None] * 4}.items():
+        (directory := tmp_path / "rows" / f"year={year}").mkdir(parents=True)
+        table = pa.table({"x": [0.5, 1.5] * 2, "year": pa.array(stored, pa.int32()), "label": [0, 1] * 2})
+        pq.write_table(table, directory / "part.parquet", row_group_size=2)
+    expected = """year=2024/part.parquet stores "1999" in column "year", but its directory has the value "2024";"""
+    train = "train", "logistic", "--train", tmp_path / "rows", "--missing=mean", "--workers=3", f"--cluster={cluster}"
+    code, messages = cli_messages(*train)
+    assert (code, messages.count(expected), messages.count("its directory")) == (0, 1, 1)
+    code, messages = cli_messages(*train, "--ignore=year", "--out", tmp_path / "run")
+    assert (code, "its directory" in messages) == (0, False)
+    assert expected in cli_messages("predict", tmp_path / "run", tmp_path / "rows", "--id-columns=year")[1]
+
+
+def test_keys_that_polars_stores_agree_with_their_directories(tmp_path: Path) -> None:
+    times = pl.Series([datetime.datetime(2024, 1, 31), datetime.datetime(2024, 7, 1, 10, 0, 0, 250_000), None])
+    keys = {
+        "text": pl.Series([" a/b", "NA", None]),
+        "integer": pl.Series([2**63 + 1, 7, None], dtype=pl.UInt64),
+        "boolean": pl.Series([True, False, None]),
+        "single": pl.Series([0.1, 1e20, float("nan")], dtype=pl.Float32),
+        "double": pl.Series([0.1, 2.0, float("inf")]),
+        "decimal": pl.Series([decimal.Decimal("1.50"), decimal.Decimal("-2"), None]),
+        "date": times.dt.date(),
+        "time": times.dt.time(),
+        "naive": times,
+        "zoned": times.dt.replace_time_zone("Europe/Rome"),
+    }
+    pl.DataFrame({**keys, "x": [1, 2, 3], "label": [0, 1, 0]}).write_parquet(tmp_path / "rows", partition_by=list(keys))
+    options = "--missing=mean", f"--categorical={','.join(keys)}"
+    code, messages = cli_messages("train", "logistic", "--train", tmp_path / "rows", *options)
+    assert code == 0, messages
+    assert "its directory" not in messages
+
+
+@pytest.mark.parametrize(
+    ("times", "unit", "is_lost"),
+    [
+        (["2024-01-31 10:00:00", None, "2024-01-31 10:00:00.000000001"], "ns", True),
+        (["9999-12-31 23:59:59.999999", None, "0001-01-01 00:00:00.000001"], "us", False),
+    ],
+)
+def test_int96_timestamps_give_a_warning_if_they_are_used_and_lose_nanoseconds(
+    tmp_path: Path, times: list[str | None], unit: str, is_lost: bool
+) -> None:
+    table = pa.table({"id": pa.array(times).cast(pa.timestamp(unit)), "x": [1, 2, 3], "label": [0, 1, 0]})
+    rows, run = tmp_path / "rows", tmp_path / "run"
+    pq.write_table(table, rows, use_deprecated_int96_timestamps=True, store_schema=False, row_group_size=2)
+
+    def count_warnings(*arguments: object) -> int:
+        code, messages = cli_messages(*arguments)
+        assert code == 0, messages
+        return int(messages.count(f'{rows} stores column "id" as INT96 timestamps, which are read without their'))
+
+    assert count_warnings("train", "logistic", "--train", rows, "--ignore=id", "--out", run) == 0
+    assert count_warnings("predict", run, rows, "--id-columns=id") == is_lost
+    options = "--categorical=id", "--missing=mean", "--out", tmp_path / "categories"
+    assert count_warnings("train", "logistic", "--train", rows, *options) == is_lost
+    assert count_warnings("predict", tmp_path / "categories", rows, "--id-columns=id") == is_lost
+    assert (
+        count_warnings("train", "mf", "--train", rows, "--columns=user=id,item=x,rating=label", "--missing=drop")
+        == is_lost
+    )
+
+
 @pytest.mark.parametrize("other", ["unit", "zone", "text"])
 def test_parts_that_spell_a_hashed_timestamp_differently_give_a_warning(tmp_path: Path, other: str) -> None:
     times = pd.date_range("2024-01-01", periods=500, freq="h", unit="ms")

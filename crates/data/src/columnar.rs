@@ -19,13 +19,15 @@ mod table;
 pub(crate) mod tests;
 mod values;
 mod vectors;
+mod warnings;
 
 pub(crate) use file::{BatchFile, ReadMode, VALUE_BYTES, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use pandas::{RangeIndex, period_frequency};
-pub(crate) use partitions::{parse as directory_values, varying_keys};
+pub(crate) use partitions::{parse as directory_values, value_of as directory_value, varying_keys};
 pub(crate) use polars::has_wide_integers;
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
 pub(crate) use values::{Cell, Scalars, has_inexact_duration, widen_via_decimal};
 pub(crate) use vectors::Vectors;
+pub(crate) use warnings::FileWarnings;

@@ -5,8 +5,8 @@
 
 use crate::column_lookup;
 use crate::columnar::{
-    BatchFile, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration, has_wide_integers,
-    period_frequency, varying_keys,
+    BatchFile, FileWarnings, RangeIndex, ReadMode, Scalars, directory_value, directory_values,
+    has_inexact_duration, has_wide_integers, period_frequency, varying_keys,
 };
 use crate::container::is_columnar;
 use crate::decode_errors::{add_location, catch_panic, decode_error};
@@ -148,9 +148,10 @@ impl IdColumns {
         let splits = std::mem::take(&mut *lock(&self.splits));
         let count = splits.values().position(|(_, is_last)| *is_last).map_or(0, |last| last + 1);
         let recorded = splits.into_values().take(count).map(|(spool, _)| spool).reduce(Spool::append);
+        let mut warnings = FileWarnings::default();
         let (spool, types) = match recorded {
             Some(spool) => (spool, vec![IdType::Text; self.names.len()]),
-            None => self.read_columnar(source, rows + dropped.len() > 0)?,
+            None => self.read_columnar(source, rows + dropped.len() > 0, &mut warnings)?,
         };
         let current = || FileSet::list_on_this_host(source).map(|files| files.manifest());
         if self.manifest.get().is_some_and(|manifest| current().as_ref() != Some(manifest)) {
@@ -163,10 +164,16 @@ impl IdColumns {
             return Err(Error::Data(format!("{source}: --id-columns found {ids} IDs for {rows} rows")));
         }
         let dropped = dropped.iter().copied().collect();
-        Ok(IdRows { names: spool.names.clone(), types, spool, chunk: Vec::new(), offset: 0, row: 0, dropped })
+        let (names, warnings) = (spool.names.clone(), warnings.into_messages());
+        Ok(IdRows { names, types, warnings, spool, chunk: Vec::new(), offset: 0, row: 0, dropped })
     }
 
-    fn read_columnar(&self, source: &str, has_rows: bool) -> Result<(Spool, Vec<IdType>)> {
+    fn read_columnar(
+        &self,
+        source: &str,
+        has_rows: bool,
+        warnings: &mut FileWarnings,
+    ) -> Result<(Spool, Vec<IdType>)> {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         // Files may order their columns differently, so positions refer to the first one.
         let (mut types, mut selected) = (vec![ColumnType::default(); self.names.len()], None::<Vec<String>>);
@@ -198,7 +205,16 @@ impl IdColumns {
                     positions
                 }
             };
+            let directories = directory_values(&name);
             for_each_batch(&file, &positions, &implicit, |rows, columns| {
+                for (column, key) in columns.iter().zip(positions.iter().map(|position| header[*position])) {
+                    if let (Some(values), Some(directory)) =
+                        (&column.scalars, directory_value(&directories, key))
+                        && !matches!(column.value_type, DataType::Duration(_))
+                    {
+                        warnings.check_directory(&name, (key, directory), values, rows);
+                    }
+                }
                 for (column_type, column) in types.iter_mut().zip(&mut *columns) {
                     column.pad_timestamps();
                     column_type.add(column);
@@ -211,6 +227,10 @@ impl IdColumns {
                 }
                 Ok(())
             })?;
+            for position in positions.into_iter().filter(|position| *position < file.schema().fields().len())
+            {
+                warnings.check_nanoseconds(&file, &(0..size), position)?;
+            }
         }
         Ok((spool, types.into_iter().map(|column| column.id_type).collect()))
     }
@@ -522,6 +542,8 @@ pub struct IdRows {
     pub names: Vec<String>,
     /// The type of each column. Those of text tables are text, so `007` stays `007`.
     pub types: Vec<IdType>,
+    /// The warnings about the values in Parquet or Arrow files.
+    pub warnings: Vec<String>,
     spool: Spool,
     chunk: Vec<u8>,
     /// The offset of the next value in `chunk`.

@@ -565,11 +565,13 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
         check_options_apply(&table.file, table.format.name(), &options)?;
     }
     let reader = Reader { options: &options, is_dataframe: true, ..reader };
-    match table.format {
-        Format::Ratings => ratings::typed::read(splits, &mut table, reader),
-        Format::Docword => docword::typed::read(splits, &table, reader).map(LoadedData::from),
-        _ => csv::typed::read(splits, &mut table, reader),
-    }
+    let mut loaded = match table.format {
+        Format::Ratings => ratings::typed::read(splits, &mut table, reader)?,
+        Format::Docword => docword::typed::read(splits, &table, reader)?.into(),
+        _ => csv::typed::read(splits, &mut table, reader)?,
+    };
+    loaded.notes.understood.remarks.extend(table.into_warnings()?);
+    Ok(loaded)
 }
 
 impl FileSet {

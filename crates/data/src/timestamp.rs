@@ -121,6 +121,12 @@ pub(crate) fn is_valid(text: &str) -> bool {
     parse_as_naive(text).is_some()
 }
 
+/// Returns whether two texts are the same date, timestamp or time of day. A timestamp without a time zone counts as UTC.
+pub(crate) fn are_equal(one: &str, other: &str) -> bool {
+    parse_as_naive(one).is_some_and(|time| parse_as_naive(other) == Some(time))
+        || one.parse::<NaiveTime>().is_ok_and(|time| other.parse() == Ok(time))
+}
+
 fn parse_as_naive(text: &str) -> Option<NaiveDateTime> {
     parse(text).map(|(time, _)| time).or_else(|| Some(text.parse::<NaiveDate>().ok()?.into()))
 }

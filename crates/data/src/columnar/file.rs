@@ -139,6 +139,13 @@ impl<'a> BatchFile<'a> {
         Ok(true)
     }
 
+    /// Returns whether decoding drops nanoseconds from the `column` at this position in the batches that start in `bytes`.
+    pub(super) fn loses_nanoseconds(&self, bytes: &Range<u64>, column: usize) -> Result<bool> {
+        let Contents::Parquet(file) = &self.contents else { return Ok(false) };
+        catch_panic(|| file.loses_nanoseconds(self.name, self.parts_in(bytes), column))
+            .map_err(|error| add_location(self.name, error))
+    }
+
     /// Estimates the decoded size from the metadata. A stream has no list of its batches.
     pub(crate) fn decoded_size(&self) -> Result<DecodedSize> {
         catch_panic(|| match &self.contents {

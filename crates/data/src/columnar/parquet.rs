@@ -6,6 +6,8 @@ mod spill;
 use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
 use super::polars;
 use crate::decode_errors::decode_error;
+use arrow_array::cast::AsArray;
+use arrow_array::types::{TimestampMicrosecondType, TimestampNanosecondType};
 use arrow_schema::{DataType, Schema, SchemaRef, TimeUnit};
 use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;
@@ -33,6 +35,8 @@ const MIN_COUNTED_METADATA_BYTES: usize = 4 << 20;
 /// The footer of a Parquet file.
 pub(super) struct ParquetFile {
     metadata: ArrowReaderMetadata,
+    /// The metadata that decodes INT96 timestamps as nanoseconds, if `metadata` decodes them as microseconds instead.
+    nanosecond_metadata: Option<ArrowReaderMetadata>,
     size: u64,
     /// The byte position of each row group. If a group is stored before its predecessor, it gets the
     /// predecessor's position, so that the list ascends.
@@ -81,9 +85,13 @@ impl ParquetFile {
                 let schema = polars::repair_schema(metadata.file_metadata()).ok_or(error)?;
                 ArrowReaderMetadata::try_new(metadata, ArrowReaderOptions::new().with_schema(schema.into()))
             })
-            .and_then(with_int96_as_microseconds)
             .map_err(decode_error)?;
-        Ok(ParquetFile { metadata, size, starts, budget: None })
+        let (metadata, nanosecond_metadata) =
+            match with_int96_as_microseconds(&metadata).map_err(decode_error)? {
+                Some(converted) => (converted, Some(metadata)),
+                None => (metadata, None),
+            };
+        Ok(ParquetFile { metadata, nanosecond_metadata, size, starts, budget: None })
     }
 
     pub(super) fn schema(&self) -> &SchemaRef {
@@ -112,6 +120,35 @@ impl ParquetFile {
         read_mode: ReadMode,
     ) -> Batches<'a> {
         Box::new(groups.flat_map(move |group| or_error(self.read_group(name, group, columns, read_mode))))
+    }
+
+    /// Returns whether a `column` has INT96 timestamps in these row `groups` whose nanoseconds are dropped.
+    pub(super) fn loses_nanoseconds(&self, name: &str, groups: Range<usize>, column: usize) -> Result<bool> {
+        let is_converted =
+            |other: &&ArrowReaderMetadata| other.schema().field(column) != self.schema().field(column);
+        let Some(metadata) = self.nanosecond_metadata.as_ref().filter(is_converted).cloned() else {
+            return Ok(false);
+        };
+        let exact = ParquetFile {
+            metadata,
+            nanosecond_metadata: None,
+            size: self.size,
+            starts: Vec::new(),
+            budget: None,
+        };
+        let columns = [column];
+        let [truncated, exact] =
+            [self, &exact].map(|file| file.batches(name, groups.clone(), &columns, ReadMode::AllRows));
+        for (truncated, exact) in truncated.zip(exact) {
+            let (truncated, exact) = (truncated?, exact?);
+            // Outside the years 1677 to 2262, both sides wrap around alike.
+            let microseconds = truncated.column(0).as_primitive::<TimestampMicrosecondType>().iter();
+            let nanoseconds = microseconds.map(|time| Some(time?.wrapping_mul(1000)));
+            if nanoseconds.ne(exact.column(0).as_primitive::<TimestampNanosecondType>()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn read_group<'a>(
@@ -202,9 +239,11 @@ impl RowGroup<'_> {
     }
 }
 
-/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, unless Arrow or pandas has
-/// recorded the types. Nanoseconds would wrap around outside the years 1677 to 2262.
-fn with_int96_as_microseconds(metadata: ArrowReaderMetadata) -> parquet::errors::Result<ArrowReaderMetadata> {
+/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, or `None` if there are none or
+/// Arrow or pandas has recorded the types. Nanoseconds would wrap around outside the years 1677 to 2262.
+fn with_int96_as_microseconds(
+    metadata: &ArrowReaderMetadata,
+) -> parquet::errors::Result<Option<ArrowReaderMetadata>> {
     let properties = metadata.metadata().file_metadata().key_value_metadata();
     let has_types = properties
         .into_iter()
@@ -213,7 +252,7 @@ fn with_int96_as_microseconds(metadata: ArrowReaderMetadata) -> parquet::errors:
     let columns = metadata.parquet_schema().root_schema().get_fields();
     let is_int96 = |column: &TypePtr| column.is_primitive() && column.get_physical_type() == Type::INT96;
     if has_types || !columns.iter().any(is_int96) {
-        return Ok(metadata);
+        return Ok(None);
     }
     let fields =
         metadata.schema().fields().iter().zip(columns).map(|(field, column)| match field.data_type() {
@@ -228,6 +267,7 @@ fn with_int96_as_microseconds(metadata: ArrowReaderMetadata) -> parquet::errors:
         metadata.metadata().clone(),
         ArrowReaderOptions::new().with_schema(schema.into()),
     )
+    .map(Some)
 }
 
 /// Estimates the size of the decoded values of `chunk`. Only recent writers record the length of dictionary-encoded text.

@@ -1,6 +1,9 @@
 //! Columns that are stored in the names of `key=value` directories, as Hive, Spark and Arrow write them.
 
+use super::values::Cell;
 use crate::storage::is_partition;
+use crate::timestamp;
+use dunlin_text::is_missing;
 use percent_encoding::percent_decode_str;
 use std::collections::{BTreeSet, HashMap};
 
@@ -16,6 +19,24 @@ pub(crate) fn parse(path: &str) -> Vec<(String, String)> {
             (unescape(key), if value == NULL_VALUE { String::new() } else { unescape(value) })
         })
         .collect()
+}
+
+/// Returns the value of the innermost of the parsed `partitions` that has this `key`.
+pub(crate) fn value_of<'a>(partitions: &'a [(String, String)], key: &str) -> Option<&'a str> {
+    partitions.iter().rfind(|(other, _)| other == key).map(|(_, value)| value.as_str())
+}
+
+/// Returns whether the `value` of a partition stands for `cell`, in the spelling of any writer.
+pub(super) fn denotes(value: &str, cell: Cell) -> bool {
+    let value = value.trim_ascii();
+    let boolean = || value.to_ascii_lowercase().parse::<bool>().ok().map(f64::from);
+    match cell {
+        Cell::Null => is_missing(value),
+        Cell::Text(text) => text == value || timestamp::are_equal(text, value),
+        _ if let (Some(stored), Ok(integer)) = (cell.integer(), value.parse::<i64>()) => stored == integer,
+        Cell::Single(stored) => value.parse() == Ok(stored),
+        _ => value.parse().ok().or_else(boolean) == Some(cell.number()),
+    }
 }
 
 /// Returns the keys that have several values among these `paths`.

@@ -5,6 +5,7 @@ use super::partitions;
 use super::schema::{self, Field, FieldKind, Key, Type};
 use super::values::{Scalars, Values};
 use super::vectors::{Lists, Vectors, check_lengths};
+use super::warnings::FileWarnings;
 use crate::collective::Group;
 use crate::decode_errors::{add_location, catch_panic};
 use crate::input::MemoryGuard;
@@ -14,6 +15,7 @@ use arrow_array::{ArrayRef, RecordBatch};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, Row, Separator};
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -81,6 +83,8 @@ pub(crate) struct Table<'a> {
     is_optional_role: Box<dyn Fn(&str) -> bool>,
     memory_budget: Option<MemoryBudget>,
     legacy_rules: bool,
+    /// The warnings about the rows that this rank has read.
+    warnings: RefCell<FileWarnings>,
 }
 
 /// The place of a selected column in one file.
@@ -99,6 +103,8 @@ struct Decoder<'a> {
     /// The last dictionary of each field.
     dictionaries: Vec<Option<(ArrayRef, Rc<Values>)>>,
     checks_lengths: bool,
+    /// The indices of the stored `fields` that are also directory keys, each with the directory's value.
+    stored_keys: Vec<(usize, String)>,
 }
 
 impl<'a> Table<'a> {
@@ -149,7 +155,13 @@ impl<'a> Table<'a> {
             is_optional_role: Box::new(|_| false),
             memory_budget,
             legacy_rules: reader.legacy_rules,
+            warnings: RefCell::default(),
         })
+    }
+
+    /// Returns the warnings about the values that [`Table::read`] has found in the files. All ranks must call this.
+    pub(crate) fn into_warnings(self) -> Result<Vec<String>> {
+        Ok(self.group.all_reduce(self.warnings.into_inner(), FileWarnings::append)?.into_messages())
     }
 
     /// Rejects a later file that adds a column for whose name `is_optional_role` holds, such as the weights. The first file
@@ -272,12 +284,22 @@ impl<'a> Table<'a> {
                     |RowError { row, message }| format!("{}: {message}", location(first_row + row));
                 let decoded = catch_panic(|| decoder.decode(&batch.slice(offset, rows)));
                 let decoded = decoded.map_err(|error| add_location(&location(first_row), error))?;
-                match visit(&decoded.map_err(|error| Error::Data(describe(error)))?) {
+                let decoded = decoded.map_err(|error| Error::Data(describe(error)))?;
+                for (index, directory) in &decoder.stored_keys {
+                    if let Column::Scalars(values) = &decoded.columns[*index] {
+                        let key = (decoder.fields[*index].0.name.as_str(), directory.as_str());
+                        self.warnings.borrow_mut().check_directory(range.name, key, values, rows);
+                    }
+                }
+                match visit(&decoded) {
                     Ok(ControlFlow::Continue(())) => first_row += rows,
                     outcome => return Ok(outcome.map_err(describe)),
                 }
                 self.group.report_progress();
             }
+        }
+        for position in projection.iter().filter(|_| read_mode == ReadMode::AllRows) {
+            self.warnings.borrow_mut().check_nanoseconds(&file, &range.bytes, *position)?;
         }
         Ok(Ok(ControlFlow::Continue(())))
     }
@@ -306,30 +328,37 @@ impl<'a> Table<'a> {
         }
         let (columns, directories): (HashMap<Key, usize>, _) =
             (keys.into_iter().collect(), partitions::parse(path));
-        let (mut fields, mut projection) = (Vec::new(), Vec::new());
+        let (mut fields, mut projection, mut stored_keys) = (Vec::new(), Vec::new(), Vec::new());
         for field in positions.iter().map(|position| &self.fields[*position]) {
             let name = &field.key.0;
-            let directory =
-                directories.iter().rfind(|(key, _)| key == name && field.kind == FieldKind::Directory);
-            let source = match (columns.get(&field.key), directory) {
-                (Some(column), _) => {
-                    let stored = file.schema().field(*column);
-                    if field.accepts(stored, self.legacy_rules) {
-                        projection.push(*column);
-                        Source::Column(*column)
-                    } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
-                        Source::Constant(Values::from_text("").into())
-                    } else {
-                        return Ok(Err(format!(
-                            "column {name:?} has {}, but {} in the earlier files (the first is {first})",
-                            schema::describe_type(stored),
-                            field.describe_contents()
-                        )));
+            let directory = partitions::value_of(&directories, name);
+            let source =
+                match (columns.get(&field.key), directory.filter(|_| field.kind == FieldKind::Directory)) {
+                    (Some(column), _) => {
+                        // Writers spell durations and periods in too many ways to compare them.
+                        if read_mode == ReadMode::AllRows
+                            && field.name == *name
+                            && field.time_unit().is_none()
+                        {
+                            stored_keys.extend(directory.map(|value| (fields.len(), value.into())));
+                        }
+                        let stored = file.schema().field(*column);
+                        if field.accepts(stored, self.legacy_rules) {
+                            projection.push(*column);
+                            Source::Column(*column)
+                        } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
+                            Source::Constant(Values::from_text("").into())
+                        } else {
+                            return Ok(Err(format!(
+                                "column {name:?} has {}, but {} in the earlier files (the first is {first})",
+                                schema::describe_type(stored),
+                                field.describe_contents()
+                            )));
+                        }
                     }
-                }
-                (None, Some((_, value))) => Source::Constant(Values::from_text(value).into()),
-                (None, None) => return Ok(Err(format!("no column {name:?}, which {first} has"))),
-            };
+                    (None, Some(value)) => Source::Constant(Values::from_text(value).into()),
+                    (None, None) => return Ok(Err(format!("no column {name:?}, which {first} has"))),
+                };
             fields.push((field, source));
         }
         projection.sort_unstable();
@@ -339,6 +368,7 @@ impl<'a> Table<'a> {
             fields,
             projection,
             checks_lengths: read_mode == ReadMode::AllRows,
+            stored_keys,
         }))
     }
 }
