@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from os import PathLike
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
     from ._core import LabeledInput, TestData
 #: A function that receives each evaluation as JSON and returns true to stop training.
 JsonCallback = Callable[[str], bool]
-#: A model, and the `_data_checksum` of rank 0, or 0 if it has none.
-_Delivery = tuple[_core.Trained, int]
+#: A model, and the checksums of the training and test data of rank 0. Each is 0 if it is unknown.
+_Delivery = tuple[_core.Trained, tuple[int, int]]
 
 #: The CLI argument that makes a rank use the training data of rank 0.
 _USE_RANK_0_DATA = "--train=as-rank-0"
@@ -211,19 +212,32 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
     return _Slurm(int(count), out, resume)
 
 
-def _data_checksum(train: LabeledInput) -> int:
-    """Returns a checksum of the training data, or 0 if it names paths that this host lacks.
+def _data_checksum(data: LabeledInput) -> int:
+    """Returns a checksum of the data, or 0 if it names paths that this host lacks.
 
     Files count by their size, because their paths may differ between hosts. Directories, patterns and URLs count by
     their names, because hosts may hold different parts.
     """
-    if not isinstance(train[0], str):
-        return _checksum(train)
-    names = train[0].split("\n")
+    if not isinstance(data[0], str):
+        return _checksum(data)
+    names = data[0].split("\n")
     if all(map(os.path.isfile, names)):
         return _checksum(list(map(os.path.getsize, names)))
     is_available = all(os.path.exists(name) or not set(name).isdisjoint(":*?[") for name in names)
     return _checksum(list(map(os.path.normpath, names))) if is_available else 0
+
+
+def _test_checksum(test: TestData | None, trained: _core.Trained) -> int:
+    """Returns the `_data_checksum` of the test data, converted with the names of the `trained` model."""
+    if callable(test):
+        names = trained.row_names(), trained.column_names(), trained.class_names()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Rank 0 has issued them before training.
+            try:
+                test = test(*names, trained.is_hashed(), trained.text_columns())
+            except (TypeError, ValueError):
+                return _checksum("invalid")
+    return _checksum(None) if test is None else _data_checksum(test)
 
 
 def _checksum(data: object) -> int:
@@ -267,7 +281,8 @@ class _Env(Cluster):
             with self._reporting_failure():
                 checksum = _data_checksum(train)
                 trained = super().fit(options, train, test, watch, verbose)
-            self._broadcast((trained, checksum), _SEND_TIMEOUT)
+                checksums = checksum, _test_checksum(test, trained)
+            self._broadcast((trained, checksums), _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess
@@ -279,11 +294,16 @@ class _Env(Cluster):
             run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
-        trained, checksum = self._receive_model()
+        trained, (checksum, test_checksum) = self._receive_model()
         if checksum and _data_checksum(train) not in (0, checksum):
             warn(
                 f"rank {self._rank} has passed other training data than rank 0, or another path, but only that of rank "
                 "0 was used; if the ranks hold different shares, wrap each in dunlin.Partitions"
+            )
+        elif test is not None and test_checksum and _test_checksum(test, trained) not in (0, test_checksum):
+            warn(
+                f"rank {self._rank} has passed other test data than rank 0, or another path, but only that of rank 0 "
+                "was used; pass the same test data on all ranks, or wrap both kinds of data in dunlin.Partitions"
             )
         return trained
 
@@ -299,7 +319,7 @@ class _Env(Cluster):
             result = spool.train(cli_arguments(options), self._variables(), self.out, self.resume, verbose)
         if result is None:
             return Result(self._receive_model()[0], [])
-        self._broadcast((result.trained, 0), _SEND_TIMEOUT)
+        self._broadcast((result.trained, (0, 0)), _SEND_TIMEOUT)
         return result
 
     @contextmanager
@@ -328,9 +348,10 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
     """Returns the cluster of processes started by torchrun, Kubernetes, MPI, ``srun`` or ``dunlin run -n``.
 
     Every process calls `train` and receives the model. The arguments and data of rank 0 are used, and callbacks run
-    only there. With `Partitions`, every process supplies its own share of the data instead. On several machines, set
-    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters. All processes must make the same calls, with valid
-    arguments, or the others wait until a timeout. They may call `train` again after it has failed.
+    only there. A process warns if it has passed other training or test data. With `Partitions`, every process supplies
+    its own share of the data instead. On several machines, set ``DUNLIN_TOKEN`` to a shared secret of at least 16
+    characters. All processes must make the same calls, with valid arguments, or the others wait until a timeout. They
+    may call `train` again after it has failed.
 
     Parameters
     ----------

@@ -158,6 +158,28 @@ def test_duplicated_and_omitted_rows_are_reported():
         assert ["other training data than rank 0" in line for line in plain] == [rank == 2] * 4
 
 
+#: Rank 2 has other test data than rank 0, except in the last call.
+TEST_DATA_SCRIPT = """
+import os, sys, warnings, dunlin, numpy as np, pyarrow as pa
+rank = int(os.environ["RANK"])
+def table(x):
+    return pa.table({"x": [x, 1.0] * 5, "name": ["a", "b"] * 5})
+with open(name := f"rows{rank}.csv", "w") as file:
+    file.write("x,name\\n" + "1,a\\n2,b\\n" * (5 + rank // 2))
+cases = [(table(0.0), test) for test in (table(float(rank // 2)), name, [None, None, table(0.0)][rank])]
+cases += [(np.eye(3), np.eye(3 + rank // 2)), (table(0.0), [table(0.0), table(0.0), None][rank])]
+for train, test in cases:
+    with warnings.catch_warnings(record=True) as caught:
+        options = {"label": "none"} if isinstance(train, pa.Table) else {}
+        dunlin.train("kmeans", train, test=test, set={"clusters": 1}, **options, cluster=dunlin.from_env())
+    print(sum("other test data than rank 0" in str(each.message) for each in caught), file=sys.stderr)
+"""
+
+
+def test_a_rank_with_other_test_data_gives_a_warning() -> None:
+    assert [errors.split() for errors, _ in run_ranks("", TEST_DATA_SCRIPT)] == [["0"] * 5] * 2 + [list("11110")]
+
+
 #: Each rank has its own directory, and that of rank 2 has no part.
 FILES_SCRIPT = f"""
 import os, shutil, dunlin

@@ -16,6 +16,9 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// The delay between rendezvous attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The checksums of the training data and the test data.
+type Checksums = (u64, u64);
+
 /// Returns the rank of this process and the world size, or `None` if no launcher started it.
 #[pyfunction]
 pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
@@ -23,20 +26,20 @@ pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
     Ok(launcher_env.map(|launcher_env| (launcher_env.rank, launcher_env.ranks)))
 }
 
-/// Returns the model of rank 0 and the checksum of its data in every process, or `None` if rank 0 has none. Only the
+/// Returns the model of rank 0 and the checksums of its data in every process, or `None` if rank 0 has none. Only the
 /// processes that connect within `timeout` seconds with the same [`call`](Hosts::with_call_number) receive them.
 #[pyfunction]
 #[pyo3(signature = (model, call, timeout))]
 pub(crate) fn broadcast_model(
     py: Python,
-    model: Option<(Bound<TrainedModel>, u64)>,
+    model: Option<(Bound<TrainedModel>, Checksums)>,
     call: u64,
     timeout: f64,
-) -> PyResult<Option<(TrainedModel, u64)>> {
-    let local_checksum = model.as_ref().map_or(0, |(_, checksum)| *checksum);
+) -> PyResult<Option<(TrainedModel, Checksums)>> {
+    let local_checksums = model.as_ref().map_or((0, 0), |(_, checksums)| *checksums);
     let local_model = model.map(|(model, _)| model.get().serialize()).transpose()?;
     let exchange = || {
-        let Some(hosts) = Hosts::from_env()? else { return Ok((local_model, local_checksum)) };
+        let Some(hosts) = Hosts::from_env()? else { return Ok((local_model, local_checksums)) };
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let timeout = Duration::from_secs_f64(timeout);
         let hosts = Hosts { patience: timeout, token, least: Some(1), ..hosts }.with_call_number(call);
@@ -49,12 +52,12 @@ pub(crate) fn broadcast_model(
             }
         };
         let received = broadcast_files(&mut comm, local_model)?;
-        let checksum = comm.broadcast(0, Message::new(&local_checksum, Buffer::new()))?.head()?;
+        let checksums = comm.broadcast(0, Message::new(&local_checksums, Buffer::new()))?.head()?;
         comm.close()?;
-        Ok((received, checksum))
+        Ok((received, checksums))
     };
-    let (received, checksum) = py.detach(exchange).map_err(to_py_err)?;
-    received.map(|(files, record)| Ok((TrainedModel::restore(files, record)?, checksum))).transpose()
+    let (received, checksums) = py.detach(exchange).map_err(to_py_err)?;
+    received.map(|(files, record)| Ok((TrainedModel::restore(files, record)?, checksums))).transpose()
 }
 
 /// Broadcasts the file names and sizes, and then the contents of the files in chunks.
