@@ -183,12 +183,12 @@ def train(
         the weights only before and after training and receives no gradients, but losing all workers of a stage returns
         the run to its latest checkpoint. `False` needs `out`. Each validation then takes a checkpoint, and callbacks
         can use the model only if `Progress.has_weights` is true. By default, the leader keeps a copy if there are
-        callbacks, or if it takes at most half of the host's memory.
+        callbacks, or if it takes at most half of the host's memory, or a tenth of the GPU's.
     data_plane
         How workers exchange activations and gradients: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
-    from ._spot import allocator, devices, paging
+    from ._spot import allocator, determinism, devices, paging
     from ._spot.building import build_model
     from ._spot.constants import Constants, generator_state
     from ._spot.data_plane import check_backend
@@ -236,7 +236,7 @@ def train(
         (env["DUNLIN_SPOT"], env.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in env) if "DUNLIN_SPOT" in env else None
     )
     host = env.get("DUNLIN_HOST") or socket.gethostname()
-    is_worker = _is_worker()
+    is_worker, workers = _is_worker(), int(env.get("DUNLIN_SPOT_WORKERS", "1"))
     if rendezvous is not None and not is_worker:
         if _HAS_BEEN_LEADER.is_set():
             raise RuntimeError("train() can be called only once under `dunlin spot run`, because it ends the workers")
@@ -260,7 +260,7 @@ def train(
         cleanup.enter_context(monitor.watchdog).arm()
         preload(optimizer)
         if exact:
-            cleanup.enter_context(devices.deterministic_kernels())
+            cleanup.enter_context(determinism.deterministic_kernels())
         model = build_model(
             layers,
             loss,
@@ -275,8 +275,10 @@ def train(
             is_distributed=rendezvous is not None,
         )
         cleanup.callback(model.ties.restore)
-        if data_plane != "dunlin":
-            check_backend(data_plane, model.device)
+        if exact:
+            cleanup.enter_context(determinism.strict_if_possible(model, micro_batch))
+        if data_plane != "dunlin" and (is_worker or workers):  # a leader without workers of its own needs no GPU
+            check_backend(data_plane, model.device, devices.workers_per_gpu(workers))
         # In one process, callbacks and step hooks may change any state on purpose.
         checks_hidden_state = exact and (is_worker or not (callbacks or any(script_hooks(optimizer))))
         local_state_check = LocalStateCheck(
@@ -295,7 +297,6 @@ def train(
             data_plane=data_plane,
             local_state_check=local_state_check,
         )
-        workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.
         memory_gib = memory or (
             devices.worker_memory_gib(model, workers) if workers or is_worker else devices.UNKNOWN_MEMORY_GIB
@@ -305,6 +306,7 @@ def train(
             probed = take_fingerprint(model, micro_batch, settings)
             probed.digests = scan(model)
             allocator.release_free_memory()  # a stage may never reuse what the passes through all layers have freed
+            devices.release_gpu_cache()
             worker = make_replica(
                 fingerprint=probed,
                 budget=allocator.MemoryBudget(memory * 2**30) if memory else None,
@@ -369,6 +371,7 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
+        devices.release_gpu_cache()  # the first worker shares this GPU
         hooks.call_id = f"{total} steps of {digest:x} into {run_directory}"
         finished_steps = hooks.finished_steps()  # a callback may have ended training before `total`
         last_step = total if finished_steps is None else finished_steps

@@ -43,6 +43,11 @@ pub struct DataPlaneLink {
 }
 
 impl DataPlaneLink {
+    /// Returns the name by which other workers know this one.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns the IP address at which other workers reach this one.
     pub fn host(&self) -> &str {
         self.name.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']))

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from .dataflow import observe_call
-from .devices import is_autocast_enabled, is_half
+from .devices import is_autocast_enabled, is_half, rounds_matrix_products
 from .interception import Interceptor
 from .model import Model
 from .nested import tensors
@@ -49,7 +49,7 @@ class ComparisonMode(Interceptor):
         #: The tensors that were computed from the batch or from parameters, including frozen ones, by `id`.
         self._activations = WeakValueDictionary[int, Tensor]()
         #: Whether any operation may have used fewer than 24 significant bits.
-        self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
+        self.is_low_precision = rounds_matrix_products()
         #: The sizes of all results, in elements.
         self._result_sizes: set[int] = set()
         #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.

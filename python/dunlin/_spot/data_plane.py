@@ -4,20 +4,28 @@ Each direction between two workers has its own process group and thread, so tran
 cycle. The groups of an old layout are abandoned, because destroying a group waits for its unresponsive members.
 
 Rendezvous and the announcements of transfers use Dunlin's authenticated transport, so no store server is needed.
+
+An NCCL kernel occupies the GPU until the peer has launched its own, and blocks the CUDA calls that synchronize the
+device, such as loading a module. Two workers that send to each other could therefore deadlock. A worker thus runs one
+NCCL transfer at a time, and launches it only after both peers have confirmed over Gloo that it is their next.
 """
 
 import atexit
 import json
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
+from ipaddress import ip_address
 from queue import SimpleQueue
-from threading import Condition, Thread
+from threading import Condition, Lock, Thread
 from threading import enumerate as running_threads
 from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from .vector import Vector
 
@@ -26,11 +34,19 @@ _CONNECT_TIMEOUT = timedelta(seconds=30)
 _PEER_TIMEOUT = timedelta(hours=1)
 #: How long an exiting process waits for its threads, in seconds.
 _EXIT_TIMEOUT = 1.0
-_SENDER, _RECEIVER = 0, 1
+#: An NCCL transfer fails after this many seconds, plus the time that its size takes at this rate. It may first have to
+#: wait for the kernels that either worker has queued.
+_TRANSFER_TIMEOUT, _MIN_BYTES_PER_SECOND = 300.0, 1e6
+_POLL_SECONDS = 1e-4
+#: The rank that sends in a channel. The other receives.
+_SENDER = 0
 
 
 class Link(Protocol):
     """See `DataPlaneLink` in `crates/pipeline`."""
+
+    def name(self) -> str:
+        """Returns the name by which other workers know this one."""
 
     def host(self) -> str:
         """Returns this worker's IP address."""
@@ -45,12 +61,19 @@ class Link(Protocol):
         """Asks the leader for a new layout."""
 
 
-def check_backend(backend: str, device: torch.device) -> None:
+def check_backend(backend: str, device: torch.device, workers_per_gpu: int) -> None:
     """Raises `ValueError` if `backend` cannot carry the tensors of a model on `device`."""
     if backend == "nccl" and device.type != "cuda":
         raise ValueError(f'data_plane="nccl" needs a model on a CUDA device, but it is on {device}; use "gloo"')
+    if backend == "nccl" and workers_per_gpu > 1 and "NCCL_HOSTID" not in os.environ:  # that sets them apart
+        raise ValueError(
+            f'data_plane="nccl" needs a GPU for each worker, but {workers_per_gpu} workers share one; lower --workers, '
+            "or use another data plane"
+        )
     if not {"gloo": dist.is_gloo_available, "nccl": dist.is_nccl_available}[backend]():
         raise ValueError(f'this build of PyTorch lacks {backend}; use data_plane="dunlin"')
+    if backend == "nccl" and not hasattr(dist.ProcessGroupNCCL, "abort"):
+        raise ValueError(f'PyTorch {torch.__version__} cannot abort NCCL transfers; upgrade it, or use "gloo"')
 
 
 class DataPlane:
@@ -59,13 +82,16 @@ class DataPlane:
     def __init__(self, backend: str, device: torch.device, link: Link) -> None:
         self._backend, self._device, self._link = backend, device, link
         self._channels: dict[tuple[str, int], _Channel] = {}
+        self._nccl_lock = Lock()
+        if backend == "nccl":
+            _configure_nccl(link.host())
 
     def send(self, to: str, header: bytes, vector: Vector) -> None:
         """Announces a transfer, and starts it in the background."""
         channel = self._channel(to, _SENDER)
         channel.signal(header=header.hex(), numel=len(vector))
         dense = vector.dense()  # in the background, this would race with additions to a sparse chunk
-        channel.tasks.put(lambda group: channel.send(group, dense))
+        channel.tasks.put(lambda: channel.send(dense))
 
     def handle_signal(self, sender: str, signal: bytes) -> None:
         """Handles an announcement or a rendezvous message."""
@@ -74,7 +100,7 @@ class DataPlane:
         if "key" in message:
             channel.store.record(message["key"], bytes.fromhex(message["value"]))
         else:
-            channel.tasks.put(lambda group: channel.receive(group, bytes.fromhex(message["header"]), message["numel"]))
+            channel.tasks.put(lambda: channel.receive(bytes.fromhex(message["header"]), message["numel"]))
 
     def close(self) -> None:
         """Abandons all transfers without waiting."""
@@ -83,21 +109,34 @@ class DataPlane:
 
     def _channel(self, peer: str, rank: int) -> "_Channel":
         if (peer, rank) not in self._channels:
-            self._channels[peer, rank] = _Channel(self._backend, self._device, self._link, peer, rank)
+            self._channels[peer, rank] = (
+                _NcclChannel(self._link, peer, rank, self._device, self._nccl_lock)
+                if self._backend == "nccl"
+                else _Channel(self._link, peer, rank, torch.device("cpu"))
+            )
             self._channels[peer, rank].start()
         return self._channels[peer, rank]
 
 
-class _Channel(Thread):
-    """One end of a group of two ranks, in which `_SENDER` sends to `_RECEIVER`."""
+def _configure_nccl(host: str) -> None:
+    # Otherwise, PyTorch's watchdog would end this process when a peer fails.
+    os.environ.update(TORCH_NCCL_BLOCKING_WAIT="1", TORCH_NCCL_ASYNC_ERROR_HANDLING="0")
+    if ip_address(host).is_loopback:  # by default, NCCL prefers any other interface
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")
 
-    def __init__(self, backend: str, device: torch.device, link: Link, peer: str, rank: int) -> None:
+
+class _Channel(Thread):
+    """One end of a Gloo group of two ranks, of which one sends to the other."""
+
+    _BACKEND = "gloo"
+
+    def __init__(self, link: Link, peer: str, rank: int, device: torch.device) -> None:
         super().__init__(name="dunlin-data-plane", daemon=True)
-        self._backend, self._link, self._peer, self._rank = backend, link, peer, rank
-        self._device = device if backend == "nccl" else torch.device("cpu")
+        self._link, self._peer, self._rank, self._device = link, peer, rank, device
+        self._gloo: Any = None
         self.store = _RelayedStore(lambda key, value: self.signal(key=key, value=value.hex()))
-        #: Functions of the process group. `None` ends the thread.
-        self.tasks: SimpleQueue[Callable[[Any], None] | None] = SimpleQueue()
+        #: The transfers to run. `None` ends the thread.
+        self.tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     def signal(self, **message: object) -> None:
         self._link.signal(self._peer, json.dumps({"rank": self._rank, **message}).encode())
@@ -108,32 +147,93 @@ class _Channel(Thread):
 
     def run(self) -> None:
         try:
-            group = self._connect()
+            self._connect()
             while (task := self.tasks.get()) and not self.store.is_closed:
-                task(group)
+                task()
                 del task  # it holds the tensor
         except Exception as error:  # the type depends on the backend
-            self._link.report_failure(self._peer, f"{self._backend}: {error}")
+            self._link.report_failure(self._peer, f"{self._BACKEND}: {error}")
+        finally:
+            self._disconnect()
 
-    def send(self, group: Any, vector: Vector) -> None:
+    def send(self, vector: Vector) -> None:
         if len(vector):
-            group.send([vector.flatten().to(self._device)], _RECEIVER, 0).wait(_PEER_TIMEOUT)
+            self._transfer(vector.flatten().to(self._device))
 
-    def receive(self, group: Any, header: bytes, numel: int) -> None:
+    def receive(self, header: bytes, numel: int) -> None:
         values = torch.empty(numel, dtype=torch.float32, device=self._device)
         if numel:
-            group.recv([values], _SENDER, 0).wait(_PEER_TIMEOUT)
+            self._transfer(values)
         self._link.deliver(self._peer, header, Vector([values]))
 
-    def _connect(self) -> Any:
-        if self._backend == "nccl":
-            torch.cuda.set_device(self._device)
-            return dist.ProcessGroupNCCL(self.store, self._rank, 2, dist.ProcessGroupNCCL.Options())
+    def _connect(self) -> None:
         options: Any = dist.ProcessGroupGloo._Options()
         # By default, Gloo listens on the address of the host name, even if the run uses only loopback.
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=self._link.host())]
         options._timeout, options._threads = _CONNECT_TIMEOUT, 1
-        return dist.ProcessGroupGloo(self.store, self._rank, 2, options)
+        self._gloo = dist.ProcessGroupGloo(self.store, self._rank, 2, options)
+
+    def _disconnect(self) -> None:
+        self._gloo = None
+
+    def _transfer(self, values: Tensor) -> None:
+        self._start(self._gloo, values, _SENDER).wait(_PEER_TIMEOUT)
+
+    def _start(self, group: Any, values: Tensor, source: int) -> Any:
+        """Starts to copy `values` from the rank `source` to the other, and returns the `Work`."""
+        return (group.send if self._rank == source else group.recv)([values], 1 - self._rank, 0)
+
+
+class _NcclChannel(_Channel):
+    """A channel that transfers with NCCL while it holds `lock`, and uses its Gloo group to agree on the time."""
+
+    _BACKEND = "nccl"
+
+    def __init__(self, link: Link, peer: str, rank: int, device: torch.device, lock: Lock) -> None:
+        super().__init__(link, peer, rank, device)
+        self._lock = lock
+        self._nccl: Any = None
+        #: The rank that takes its lock first. Taking the locks in the order of the workers' names avoids a deadlock.
+        self._first = rank if link.name() < peer else 1 - rank
+
+    def _connect(self) -> None:
+        super()._connect()
+        torch.cuda.set_device(self._device)
+        self._nccl = dist.ProcessGroupNCCL(self.store, self._rank, 2, dist.ProcessGroupNCCL.Options())
+
+    def _disconnect(self) -> None:
+        if self._nccl is not None:
+            self._nccl.abort()  # this also ends a kernel that waits for a failed peer
+        self._nccl = None
+        super()._disconnect()
+
+    def _transfer(self, values: Tensor) -> None:
+        with self._both_locks():
+            work = self._start(self._nccl, values, _SENDER)
+            deadline = time.monotonic() + _TRANSFER_TIMEOUT + values.nbytes / _MIN_BYTES_PER_SECOND
+            # An earlier `wait` could not be interrupted, and would make the model's kernels wait for the transfer.
+            while not work.is_completed():
+                if self.store.is_closed or time.monotonic() > deadline:
+                    raise TimeoutError("the transfer did not finish")
+                time.sleep(_POLL_SECONDS)
+            work.wait()
+
+    @contextmanager
+    def _both_locks(self) -> Iterator[None]:
+        """Holds this worker's lock, and returns once the peer holds its own for the same transfer."""
+
+        def confirm(source: int) -> None:
+            self._start(self._gloo, torch.zeros(1, device="cpu"), source).wait(_PEER_TIMEOUT)
+
+        # The peer may still be computing, so take no lock before it has reached this transfer.
+        confirm(1 - self._first)
+        if self._rank != self._first:
+            confirm(self._first)
+        with self._lock:
+            if self._rank == self._first:
+                confirm(self._first)
+            confirm(1 - self._first)
+            yield
 
 
 class _RelayedStore(dist.Store):
@@ -154,6 +254,9 @@ class _RelayedStore(dist.Store):
         with self._changed:
             self.is_closed = True
             self._changed.notify_all()
+
+    def clone(self) -> "_RelayedStore":
+        return self
 
     def set(self, key: str, value: Any) -> None:
         self.record(key, value)

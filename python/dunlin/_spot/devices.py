@@ -1,9 +1,7 @@
-"""Settings and properties of the devices that workers train on."""
+"""Properties of the devices that workers train on."""
 
 import os
 import resource
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import torch
 
@@ -19,25 +17,6 @@ UNKNOWN_MEMORY_GIB = 2.0**20
 _MIN_STAGE_FRACTION = 0.25
 
 
-@contextmanager
-def deterministic_kernels() -> Iterator[None]:
-    """Requests reproducible kernels if this process uses CUDA. An operation that has none only warns."""
-    if not torch.cuda.is_initialized():
-        yield
-        return
-    was_enabled, was_benchmarking = torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.benchmark
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    torch.backends.cudnn.benchmark = False  # processes could otherwise choose different algorithms
-    if not was_enabled:
-        torch.use_deterministic_algorithms(True, warn_only=True)
-    try:
-        yield
-    finally:
-        torch.backends.cudnn.benchmark = was_benchmarking
-        if not was_enabled:
-            torch.use_deterministic_algorithms(False)
-
-
 def is_autocast_enabled() -> bool:
     """Returns whether this thread is inside `torch.autocast` for the CPU or CUDA."""
     try:
@@ -46,9 +25,33 @@ def is_autocast_enabled() -> bool:
         return bool(torch.is_autocast_cpu_enabled() or torch.is_autocast_enabled())
 
 
+def rounds_matrix_products() -> bool:
+    """Returns whether the script allows TF32 or bfloat16 in products of float32 matrices."""
+    try:
+        return bool(torch.get_float32_matmul_precision() != "highest")
+    except RuntimeError:  # the script has lowered a backend's `fp32_precision`, the setting since PyTorch 2.9
+        return True
+
+
 def is_half(tensor: torch.Tensor) -> bool:
     """Returns whether a tensor has floats of fewer than 32 bits."""
     return bool(tensor.is_floating_point() and tensor.element_size() < 4)
+
+
+def release_gpu_cache() -> None:
+    """Lets other processes use the GPU memory that PyTorch keeps for later tensors. It does not initialize CUDA."""
+    torch.cuda.empty_cache()
+
+
+def gpu_memory_bytes(device: torch.device) -> int:
+    """Returns the total memory of a GPU."""
+    return int(torch.cuda.get_device_properties(device).total_memory)
+
+
+def workers_per_gpu(workers: int) -> int:
+    """Returns the largest number of this host's `workers` to which the launcher assigns the same GPU."""
+    gpus = max(int(os.environ.get("DUNLIN_SPOT_GPUS", "1")), 1)
+    return max(-(-workers // gpus), 1)
 
 
 def worker_memory_gib(model: Model, workers: int) -> float:
@@ -57,7 +60,7 @@ def worker_memory_gib(model: Model, workers: int) -> float:
     On a CPU, that excludes what this process uses besides the weights, for example for PyTorch and the dataset.
     """
     if model.device.type == "cuda":
-        return float(torch.cuda.get_device_properties(model.device).total_memory) / 2**30
+        return gpu_memory_bytes(model.device) / workers_per_gpu(workers) / 2**30
     if (host_limit := memory_limit()) is None:
         raise ValueError("cannot detect this host's memory; pass memory= in GiB")
     limits = {"RssAnon": host_limit // max(workers, 1)}

@@ -1,6 +1,9 @@
 """Decides whether the leader keeps a copy of the model, which avoids rollbacks but needs the most memory."""
 
+from math import inf
+
 from .._core import memory_limit
+from .devices import gpu_memory_bytes
 from .gradients import hooks
 from .model import Model
 from .step_hooks import script_hooks
@@ -9,6 +12,8 @@ from .step_hooks import script_hooks
 _TRAINABLE_FACTOR, _FROZEN_FACTOR = 9, 3
 #: The part of the host's memory that the leader may use by default, since workers may share the host.
 _MAX_MEMORY_FRACTION = 0.5
+#: The same for a GPU. The first worker of the leader's host shares it, and its stage is planned for all of it.
+_MAX_GPU_FRACTION = 0.1
 
 
 def keeps_copy(
@@ -29,8 +34,14 @@ def keeps_copy(
             for layer in model.layers
             for weight in layer.parameters()
         )
-        limit = memory_limit()
-        return obstacle is not None or has_callbacks or limit is None or needed <= _MAX_MEMORY_FRACTION * limit
+        return obstacle is not None or has_callbacks or needed <= _available_bytes(model)
     if obstacle and not requested:
         raise ValueError(f"leader_copy=False {obstacle}")
     return requested
+
+
+def _available_bytes(model: Model) -> float:
+    """Returns the memory that the copy may take by default, on the device that holds it."""
+    if model.device.type == "cuda":
+        return _MAX_GPU_FRACTION * gpu_memory_bytes(model.device)
+    return inf if (limit := memory_limit()) is None else _MAX_MEMORY_FRACTION * limit

@@ -25,7 +25,7 @@ from .codec import Bytes, pack, pack_on, unpack
 from .constants import Constants, Origin
 from .data_plane import DataPlane, Link
 from .dataset_digest import warn_about_other_samples
-from .devices import is_autocast_enabled
+from .devices import is_autocast_enabled, release_gpu_cache
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
@@ -562,6 +562,7 @@ class Replica:
                         parameter.data, has_freed = placeholder(parameter), True
         if has_freed:
             release_free_memory()
+            release_gpu_cache()
 
     def fingerprint(self) -> Bytes:
         """Returns the description of this process's script and dataset."""

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from .buffers import buffers_of
 from .dataset_digest import scan
+from .determinism import allowing_any_kernel
 from .fingerprint import Fingerprint, probe_behavior
 from .mentions import Mentions, method_mentions
 from .model import Model
@@ -107,6 +108,7 @@ class SideEffectGuard:
             with (
                 self._keeping_optimizer(culprit, optimizer, is_hook) if optimizer else nullcontext(),
                 keeping_schedule(culprit, schedule, steps) if schedule else nullcontext(),
+                allowing_any_kernel(),
             ):
                 yield
             if name := _first_change(tensors, _tensor_summaries(model)):

@@ -15,6 +15,7 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
 from .comparison_mode import comparison_mode
+from .determinism import allowing_any_kernel
 from .fingerprint import discarding_caches
 from .loss_ambiguities import Ambiguity, find_ambiguities
 from .loss_monitor import LossMonitor
@@ -138,7 +139,7 @@ class Validation:
     def _evaluating(self) -> Iterator[list[nn.Module]]:
         # Evaluation mode may change weights and buffers, which workers would miss. The dry run also enables autograd,
         # through which the terms of the loss are found.
-        with self._model.dry_run(), self._model.as_given() as layers:
+        with self._model.dry_run(), self._model.as_given() as layers, allowing_any_kernel():
             for layer in layers:
                 layer.eval()
             yield layers

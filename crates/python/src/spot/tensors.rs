@@ -96,6 +96,10 @@ pub(super) struct PyDataPlaneLink(pub(super) DataPlaneLink);
 
 #[pymethods]
 impl PyDataPlaneLink {
+    fn name(&self) -> &str {
+        self.0.name()
+    }
+
     fn host(&self) -> &str {
         self.0.host()
     }

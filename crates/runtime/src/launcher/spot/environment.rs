@@ -117,7 +117,8 @@ impl SpotLauncher {
     /// workers.
     ///
     /// `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON, `DUNLIN_SPOT_ELECTED` means that
-    /// the leader can change, and `DUNLIN_STAYS` marks a non-preemptible machine.
+    /// the leader can change, and `DUNLIN_STAYS` marks a non-preemptible machine. `DUNLIN_SPOT_GPUS` is the
+    /// number of GPUs over which the workers are spread, since each worker sees only its own.
     pub(super) fn variables(
         &self,
         rendezvous: &str,
@@ -127,6 +128,7 @@ impl SpotLauncher {
         let mut variables = vec![
             ("DUNLIN_SPOT", rendezvous.into()),
             ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
+            ("DUNLIN_SPOT_GPUS", super::supervisor::gpus().len().to_string()),
             ("DUNLIN_SPOT_SOCKET", socket.display().to_string()),
             ("DUNLIN_SPOT_TERMS", json!(self.spot_options()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
