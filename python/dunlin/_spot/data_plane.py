@@ -15,7 +15,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from queue import SimpleQueue
@@ -49,7 +49,7 @@ class Link(Protocol):
         """Returns the name by which other workers know this one."""
 
     def host(self) -> str:
-        """Returns this worker's IP address."""
+        """Returns this worker's IP address or host name."""
 
     def signal(self, to: str, signal: bytes) -> None:
         """Sends a message to another worker's data plane."""
@@ -121,8 +121,9 @@ class DataPlane:
 def _configure_nccl(host: str) -> None:
     # Otherwise, PyTorch's watchdog would end this process when a peer fails.
     os.environ.update(TORCH_NCCL_BLOCKING_WAIT="1", TORCH_NCCL_ASYNC_ERROR_HANDLING="0")
-    if ip_address(host).is_loopback:  # by default, NCCL prefers any other interface
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")
+    with suppress(ValueError):  # a worker uses a host name only if other hosts connect to it
+        if ip_address(host).is_loopback:  # by default, NCCL prefers any other interface
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")
 
 
 class _Channel(Thread):
@@ -202,10 +203,15 @@ class _NcclChannel(_Channel):
         self._nccl = dist.ProcessGroupNCCL(self.store, self._rank, 2, dist.ProcessGroupNCCL.Options())
 
     def _disconnect(self) -> None:
-        if self._nccl is not None:
-            self._nccl.abort()  # this also ends a kernel that waits for a failed peer
-        self._nccl = None
         super()._disconnect()
+        with self._lock:  # aborting synchronizes the device, so another channel's kernel must end first
+            self._abort()
+
+    def _abort(self) -> None:
+        """Frees the NCCL group, and ends a kernel that waits for a failed peer."""
+        group, self._nccl = self._nccl, None
+        if group is not None:
+            group.abort()
 
     def _transfer(self, values: Tensor) -> None:
         with self._both_locks():
@@ -214,6 +220,7 @@ class _NcclChannel(_Channel):
             # An earlier `wait` could not be interrupted, and would make the model's kernels wait for the transfer.
             while not work.is_completed():
                 if self.store.is_closed or time.monotonic() > deadline:
+                    self._abort()
                     raise TimeoutError("the transfer did not finish")
                 time.sleep(_POLL_SECONDS)
             work.wait()

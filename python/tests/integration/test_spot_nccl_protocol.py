@@ -78,7 +78,6 @@ def workers(monkeypatch):
     monkeypatch.setattr(data_plane.dist, "ProcessGroupNCCL", create_group, raising=False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
     with patch.dict(os.environ):
-        os.environ.pop("NCCL_SOCKET_IFNAME", None)
         cluster.update({name: Worker(name, cluster) for name in "abc"})
         yield cluster
     for worker in cluster.values():
@@ -108,12 +107,13 @@ def test_a_busy_receiver_delays_no_other_transfer(workers):
     assert workers["b"].received.get(timeout=TIMEOUT) == ("a", [2])
 
 
-def test_a_new_layout_aborts_a_transfer_whose_peer_has_stopped(workers):
+def test_a_new_layout_first_aborts_the_transfer_whose_peer_has_stopped(workers):
     workers["b"].is_frozen = True
-    workers["a"].send("b", [1])
-    workers["a"].launches.get(timeout=TIMEOUT)
+    for receiver in "cb":
+        workers["a"].send(receiver, [1])
+        workers["a"].launches.get(timeout=TIMEOUT)
     workers["a"].plane.close()
-    assert workers["a"].aborts.get(timeout=TIMEOUT / 4) == "b"
+    assert [workers["a"].aborts.get(timeout=TIMEOUT) for _ in range(2)] == ["b", "c"]
     assert workers["b"].received.empty()
 
 
@@ -126,9 +126,13 @@ def test_a_transfer_that_never_ends_is_reported(workers, monkeypatch):
     assert workers["a"].failures.get(timeout=TIMEOUT) == "nccl: the transfer did not finish"
 
 
-@pytest.mark.usefixtures("workers")
-def test_nccl_listens_on_loopback_in_a_local_run():
-    assert os.environ["NCCL_SOCKET_IFNAME"] == "=lo"
+@pytest.mark.parametrize(
+    ("host", "expected"), [("127.0.0.1", "=lo"), ("::1", "=lo"), ("10.0.0.1", None), ("gpu1", None)]
+)
+def test_nccl_is_restricted_to_loopback_only_in_a_local_run(host, expected):
+    with patch.dict(os.environ, clear=True):
+        data_plane.DataPlane("nccl", torch.device("cpu"), SimpleNamespace(host=lambda: host))
+        assert os.environ.get("NCCL_SOCKET_IFNAME") == expected
 
 
 def test_workers_that_share_a_gpu_are_rejected():
