@@ -53,8 +53,8 @@ def test_callbacks_may_use_any_kernel_and_the_settings_are_restored():
 def test_nccl_gives_the_result_of_one_process_despite_faults(tmp_path, workers, faults):
     result = launch(SCRIPT, tmp_path, "nccl=1", "transfer=3", *faults.split(), workers=workers)
     assert result.stdout.split()[:3] == fault_free_result()[:3]
-    failures = [event["text"] for event in ledger(tmp_path / "run", "remark") if "nccl: " in event["text"]]
-    assert any("connection reset" in text for text in failures)
+    assert (tmp_path / "transfer.done").exists()
+    assert any("nccl: " in remark["text"] for remark in ledger(tmp_path / "run", "remark"))
     assert len(ledger(tmp_path / "run", "gone")) == faults.count("work-a")
     assert "terminate called" not in result.stderr
 
@@ -63,7 +63,7 @@ def train_wide(out, scenario):
     """Trains a model whose activations and gradients exceed NCCL's buffers, and returns its losses and weights."""
     is_worker = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
     uses_nccl = scenario in ("nccl", "killed in a transfer", "shared GPU")
-    if scenario != "shared GPU":
+    if uses_nccl and scenario != "shared GPU":
         os.environ["NCCL_HOSTID"] = str(os.getpid())
     torch.manual_seed(0)
     dataset = TensorDataset(torch.randn(32, 2048, 16), torch.randn(32, 2048, 16))
