@@ -86,6 +86,17 @@ def test_the_reported_error_is_accurate_if_two_large_terms_cancel(options: dict[
     assert model.metrics["cv_rmse"] == pytest.approx(expected, rel=2e-3)
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_the_reported_error_is_accurate_beside_irrelevant_columns_whose_signs_keep_changing(seed: int) -> None:
+    random = np.random.default_rng(seed)
+    X = random.normal(size=(2000, 8)).astype(np.float32)
+    twin = (X[:, 0] + 1e-4 * random.normal(size=2000)).astype(np.float32)
+    X = np.c_[X, twin].astype(np.float64)
+    y = 1e4 * (X[:, 8] - X[:, 0]) + X[:, 1] + 0.1 * random.normal(size=2000)
+    expected = rmse(cross_val_predict(LinearRegression(), np.c_[X[:, :8], X[:, 8] - X[:, 0]], y, cv=5), y)
+    assert dunlin.train("lasso", (X, y)).metrics["cv_rmse"] == pytest.approx(expected, rel=0.03)
+
+
 def test_the_reported_error_of_weighted_rows_is_accurate_if_two_large_terms_cancel() -> None:
     (X, y), weights = trips(), 1.0 + np.arange(5000) % 3
     held_out = cross_val_predict(LinearRegression(), np.diff(X), y, cv=5, params={"sample_weight": weights})

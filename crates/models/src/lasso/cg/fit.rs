@@ -30,6 +30,8 @@ const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// The number of products after which proximal steps give way to conjugate gradients, which suit correlated columns better.
 const MAX_PROXIMAL_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
+/// The number of products after which a fit of the cross-validation counts as stalled; see [`Fit::may_cross_zero`].
+const STALLED_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
 /// The length of the first proximal step, and the maximum one. A length of 1 solves for uncorrelated columns.
 const FIRST_PROXIMAL_LENGTH: f64 = 0.5;
 const MAX_PROXIMAL_LENGTH: f64 = 1e4;
@@ -407,6 +409,13 @@ impl Fit {
             return;
         }
         let optimal_length = (-slope / curvature.max(min_curvature)).max(0.0);
+        if optimal_length > max_length && self.may_cross_zero(objective, optimal_length, slope) {
+            let steps = self.weights.iter_mut().zip(&self.direction);
+            steps.for_each(|(weight, direction)| *weight += optimal_length * direction);
+            self.update_loss(totals, optimal_length);
+            self.pending = Some(Pending::Direction);
+            return;
+        }
         let length = optimal_length.min(max_length);
         for (weight, direction) in self.weights.iter_mut().zip(&self.direction) {
             let reaches_zero = objective.length_to_zero(*weight, *direction) <= length;
@@ -422,6 +431,24 @@ impl Fit {
         } else {
             self.pending = Some(Pending::Direction);
         }
+    }
+
+    /// Returns whether a stalled fit should take a step of this `length` and `slope` although it changes signs.
+    ///
+    /// Nearly identical columns need several steps without a restart, which a coefficient near zero can prevent forever. A step
+    /// qualifies if the penalty beyond zero takes back at most half of its gain. Only Gram matrices hold all columns for that sum.
+    fn may_cross_zero(&self, objective: &Objective, length: f64, slope: f64) -> bool {
+        let is_stalled = objective.tolerance.is_none() && self.product_count >= STALLED_PRODUCTS;
+        if !is_stalled || objective.source != ProductSource::Grams || objective.positive {
+            return false;
+        }
+        let beyond_zero = |((column, weight, _), direction): ((&Column, f64, f64), &f64)| {
+            let remaining_length = (length - objective.length_to_zero(weight, *direction)).max(0.0);
+            remaining_length * direction.abs() * objective.scale(column)
+        };
+        let distance: f64 = self.coefficients(objective).zip(&self.direction).map(beyond_zero).sum();
+        let gain = -0.5 * slope * length;
+        2.0 * objective.penalty.l1 * distance <= 0.5 * gain
     }
 
     fn try_projection(&mut self, totals: &Totals) {
