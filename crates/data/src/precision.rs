@@ -35,6 +35,8 @@ const MAX_HISTOGRAMS: usize = 256;
 const MAX_BINS: usize = 512;
 /// The number of values from which a band among many small ones is unlikely to be a coincidence.
 const MIN_MINOR_BAND_VALUES: u64 = 8;
+/// The range below which such a band is taken for codes, such as 99999997 to 99999999 for missing answers.
+const MAX_CODE_RANGE: f64 = 10.0;
 /// The magnitudes of the 64-bit integers that double precision may round, such as Unix times in nanoseconds.
 const WIDE_INTEGERS: Range<f64> = (1u64 << f64::MANTISSA_DIGITS) as f64..u64::MAX as f64;
 
@@ -192,13 +194,11 @@ impl Histogram {
     }
 
     /// Returns the band with three quarters of the values that cannot be placeholders, however many those are. Small values
-    /// may be placeholders, and so may the most frequent large one.
+    /// may be placeholders, and so may frequent large ones.
     fn band_among_placeholders(&self) -> Option<Summary> {
-        let mut bins = self.bins.clone();
-        let constant = (0..bins.len()).filter(|bin| bins.len() > 1 && bins[*bin].min == bins[*bin].max);
-        if let Some(placeholder) = constant.max_by_key(|bin| bins[*bin].count) {
-            bins.remove(placeholder);
-        }
+        let is_placeholder =
+            |bin: &Summary| self.bins.len() > 1 && bin.min == bin.max && bin.count >= MIN_MINOR_BAND_VALUES;
+        let bins: Vec<Summary> = self.bins.iter().copied().filter(|bin| !is_placeholder(bin)).collect();
         let count: u64 = bins.iter().map(|bin| bin.count).sum();
         fullest_band(&bins).filter(|band| band.count >= MIN_MINOR_BAND_VALUES && 4 * band.count >= 3 * count)
     }
@@ -478,7 +478,7 @@ impl PrecisionCheck {
             if min.abs().min(band.min.abs()) < 2.0 * MIN_MAGNITUDE_WITH_OUTLIERS {
                 continue;
             }
-            if band.relative_error() > WARNING_THRESHOLD {
+            if band.relative_error() > WARNING_THRESHOLD && max - min >= MAX_CODE_RANGE {
                 problems.push(format!(
                     "column {:?} has {count} values from {min} to {max}, and single precision changes them by up to {}; \
                      write any placeholders among its other values as missing, and subtract {min} from the rest",
@@ -674,7 +674,14 @@ mod tests {
     }
 
     #[test]
+    fn rounded_values_among_several_large_placeholders_give_a_warning() {
+        let value = |row: i64| [9_999_999_999, i32::MAX.into(), 1_700_000_001 + row][row as usize % 3];
+        assert!(warning(0.0, value).is_some_and(|text| text.contains("has 333 values from 1700000003")));
+    }
+
+    #[test]
     fn placeholders_give_no_warning_if_the_other_values_are_accurate() {
+        assert_eq!(warning(0.0, |row| if row % 20 == 0 { 99_999_997 + row % 3 } else { row }), None);
         let with_zeros = |value: fn(i64) -> i64| move |row| if row % 2 == 0 { 0 } else { value(row) };
         assert_eq!(warning(0.0, with_zeros(|row| 202_401 + row % 12)), None);
         assert_eq!(warning(0.0, with_zeros(|row| 1_700_000_001 + row * 1000)), None);
