@@ -309,7 +309,12 @@ class Backend:
     def _check_step_without_ddp(self) -> None:
         """Accept a local step, such as a warm-up, but not one with gradients that the script may have averaged."""
         if self.job.has_reduced_floats:
-            unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
+            raise NotImplementedError(
+                "dunlin: an optimizer has stepped after an all_reduce, but before the script created a "
+                "DistributedDataParallel model. --strategy and --compression do not support training without "
+                "DistributedDataParallel, as with FSDP or DeepSpeed; create it before the first step, or remove those "
+                "flags"
+            )
         self.job.group.warn_once(
             "no DDP",
             "an optimizer has stepped before the script created a DistributedDataParallel model. --strategy and "
