@@ -10,6 +10,7 @@ sleep, a deadlock or a wait for a hung data loader worker, and neither does a po
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import gc
 import signal
@@ -64,9 +65,12 @@ class Watchdog:
 
     def __enter__(self) -> Watchdog:
         self._thread.start()
+        # The interpreter's shutdown ends the thread and removes the signal handler, so a report would kill the process.
+        atexit.register(self.timer.stop)
         return self
 
     def __exit__(self, *_: object) -> None:
+        atexit.unregister(self.timer.stop)
         self.disarm()
         self._closed.set()
         self._thread.join()

@@ -100,3 +100,15 @@ def test_sampling_survives_finalizers_that_release_the_gil():
     result = subprocess.run([sys.executable, "-c", FINALIZERS], capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
     assert "Traceback" not in result.stderr
+
+
+def test_a_slow_shutdown_of_native_libraries_does_not_kill_a_watched_process():
+    script = """
+import ctypes, math
+from dunlin._watchdog import Watchdog
+
+Watchdog(math.inf, print, report_after=1.0).__enter__().arm()
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(2), None)
+"""
+    assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 0
