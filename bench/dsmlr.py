@@ -191,7 +191,7 @@ def memory_text(table):
         first = next(other for other in table if (other["set"], other["solver"]) == (r["set"], r["solver"]))
         over, counted = (lambda r: r["peak_mb"] - r["base_mb"]), (lambda r: r["data_mb"] + r["model_mb"])
         lines.append(f"| {r['set']} | {r['solver']} | {r['workers']} | {r['peak_mb']:.1f} | {over(r):.1f} | "
-                     f"{over(r) / over(first):.3f} | {counted(r):.2f} | {counted(r) / counted(first):.3f} | "
+                     f"{over(r) / (over(first) or float('nan')):.3f} | {counted(r):.2f} | {counted(r) / counted(first):.3f} | "
                      f"{r['bytes_per_worker_and_epoch'] / 1e6:.3f} | {r['cut_bytes_per_worker_and_epoch'] / 1e6:.3f} |")
     return lines
 
