@@ -62,8 +62,10 @@ def train_in_a_loop(mode: str, model: nn.Module, tokens: Tensor, mark: Callable[
 
 def train_with_spot(args: argparse.Namespace, model: nn.Module, tokens: Tensor, mark: Callable[[int], float]) -> float:
     """Trains with one stage per local worker, and returns the last loss."""
-    os.environ["NCCL_HOSTID"] = str(os.getpid())  # NCCL rejects ranks that share a GPU on the same host
     workers = int(os.environ.get("DUNLIN_SPOT_WORKERS", 0))
+    if workers > int(os.environ.get("DUNLIN_SPOT_GPUS", 1)):
+        # NCCL rejects ranks of one host that share a GPU. As separate hosts, they communicate through sockets.
+        os.environ["NCCL_HOSTID"] = str(os.getpid())
     with tempfile.TemporaryDirectory() as directory:
         result = spot.train(
             model,
