@@ -65,7 +65,7 @@ class Watchdog:
 
     def __enter__(self) -> Watchdog:
         self._thread.start()
-        # The interpreter's shutdown ends the thread and removes the signal handler, so a report would kill the process.
+        # The interpreter's shutdown ends the thread, so a slow shutdown would be reported as a stall.
         atexit.register(self.timer.stop)
         return self
 

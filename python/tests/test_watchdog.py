@@ -112,3 +112,15 @@ libc = ctypes.CDLL(None)
 libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(2), None)
 """
     assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 0
+
+
+def test_a_request_for_the_stacks_during_the_shutdown_does_not_kill_the_process():
+    script = """
+import ctypes, math, signal
+from dunlin._watchdog import Watchdog
+
+Watchdog(math.inf, print)
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(getattr(libc, "raise"), ctypes.c_void_p(signal.SIGVTALRM), None)  # as an eviction does
+"""
+    assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 0

@@ -4,6 +4,7 @@
 use dunlin::comm::RankFailure;
 use dunlin::comm::failure_detector::{self, print_error};
 use dunlin::comm::time::sleep;
+use dunlin_os::process::ignore_signal;
 use dunlin_os::sync::lock;
 use pyo3::prelude::*;
 use signal_hook::consts::SIGVTALRM;
@@ -148,7 +149,13 @@ impl StallTimer {
         let (writer, reader) = UnixStream::pair()?;
         writer.set_nonblocking(true)?;
         reader.set_nonblocking(true)?;
-        Ok(STACK_SOCKET.get_or_init(|| (writer, reader)).0.as_raw_fd())
+        let (writer, _) = STACK_SOCKET.get_or_init(|| {
+            // `faulthandler` restores this disposition when the interpreter shuts down. With the default one, a later
+            // request for the stacks would kill the process.
+            ignore_signal(SIGVTALRM);
+            (writer, reader)
+        });
+        Ok(writer.as_raw_fd())
     }
 
     /// Reports stalls as the status of this rank of `dunlin.join`, whose first line is `name`.
