@@ -227,6 +227,20 @@ def _data_checksum(data: LabeledInput) -> int:
     return _checksum(list(map(os.path.normpath, names))) if is_available else 0
 
 
+def _caching_conversion(test: TestData | None) -> TestData | None:
+    """Returns test data that is not converted again for the same names."""
+    if not callable(test):
+        return test
+    latest: list[tuple[tuple[Any, ...], LabeledInput]] = []
+
+    def convert(*names: Any) -> LabeledInput:
+        if not latest or latest[0][0] != names:
+            latest[:] = [(names, test(*names))]
+        return latest[0][1]
+
+    return convert
+
+
 def _test_checksum(test: TestData | None, trained: _core.Trained) -> int:
     """Returns the `_data_checksum` of the test data, converted with the names of the `trained` model."""
     if callable(test):
@@ -279,7 +293,7 @@ class _Env(Cluster):
     ) -> _core.Trained:
         if self._rank == 0:
             with self._reporting_failure():
-                checksum = _data_checksum(train)
+                checksum, test = _data_checksum(train), _caching_conversion(test)
                 trained = super().fit(options, train, test, watch, verbose)
                 checksums = checksum, _test_checksum(test, trained)
             self._broadcast((trained, checksums), _SEND_TIMEOUT)
