@@ -19,6 +19,7 @@ from pyspark import BarrierTaskContext
 from pyspark.sql import DataFrame, functions
 
 from .._cluster import new_token
+from .._messages import TOO_MANY_LANES
 from .._partitions import TRAIN, Spool, describe, rank_failure, reserve_port
 from .._subprocess import cli_arguments
 from .._vectors import vector_sizes
@@ -32,14 +33,18 @@ if TYPE_CHECKING:
 _TASK_FAILED = "failed barrier ResultStage"
 #: Matches the partition and the row at the start of an error.
 _LOCATION = re.compile(r"^(a later batch of )?partition \d+ of the training data: (row \d+: )?")
-#: Matches the error for more workers than the data allows, and the number that it does allow.
-_WORKER_LIMIT = re.compile(r"numWorkers=\d+: the data is too small .* at most (\d+)$")
 #: Spark's limit on the bytes of an Arrow batch, and the value that turns it off.
 _BATCH_LIMIT, _UNLIMITED = "spark.sql.execution.arrow.maxBytesPerBatch", str(2**31 - 1)
 #: The mean size up to which batches need no limit. It is a quarter of the default limit, because rows differ in size.
 _SMALL_BATCH_BYTES = 16 << 20
 #: The time in seconds to wait for the replacement of an executor, unless `slotTimeout` is set. Spark waits as long.
 _REPLACEMENT_TIMEOUT = 600.0
+
+
+class _TooManyWorkersError(ValueError):
+    """The data is too small for the number of workers. It allows `limit`."""
+
+    limit: int
 
 
 @dataclass
@@ -117,11 +122,12 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
     workers = _count_workers(estimator, dataset)
     try:
         return _fit_on(workers, estimator, dataset, rows)
-    except ValueError as error:
+    except _TooManyWorkersError as error:
         # Counting the rows, users or documents beforehand would cost every large job a pass.
-        if estimator._get("numWorkers") or not (limit := _WORKER_LIMIT.match(str(error))):
+        if estimator._get("numWorkers"):
             raise
-    return _fit_on(int(limit[1]), estimator, dataset, rows)
+        workers = error.limit
+    return _fit_on(workers, estimator, dataset, rows)
 
 
 def _fit_on(workers: int, estimator: Estimator, dataset: DataFrame, rows: DataFrame) -> _storage.Arrays:
@@ -144,8 +150,14 @@ def _fit_on(workers: int, estimator: Estimator, dataset: DataFrame, rows: DataFr
         rows, needs_limit = rows.repartition(workers, key).sortWithinPartitions(key), True
     before_retry = functools.partial(_await_replacements, estimator, rows, workers)
     arrays = _storage.from_rows(_run_stage(rows, task, needs_limit, before_retry))
-    if not arrays or "error" in arrays:
-        message = estimator._translate(arrays["error"].item()) if arrays else "the training data has no rows"
+    if not arrays:
+        raise ValueError("the training data has no rows")
+    if "error" in arrays:
+        message = estimator._translate(arrays["error"].item())
+        if too_many := TOO_MANY_LANES.search(arrays["error"].item()):
+            error = _TooManyWorkersError(message)
+            error.limit = int(too_many[2])
+            raise error
         # A position after the shuffle does not locate a row of `dataset`.
         raise ValueError(message if keeps_partitions else _LOCATION.sub("", message))
     return arrays
