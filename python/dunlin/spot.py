@@ -275,10 +275,10 @@ def train(
             is_distributed=rendezvous is not None,
         )
         cleanup.callback(model.ties.restore)
-        if exact:
-            cleanup.enter_context(determinism.strict_if_possible(model, micro_batch))
         if data_plane != "dunlin" and (is_worker or workers):  # a leader without workers of its own needs no GPU
             check_backend(data_plane, model.device, devices.workers_per_gpu(workers))
+        if exact:
+            cleanup.enter_context(determinism.strict_if_possible(model, micro_batch))
         # In one process, callbacks and step hooks may change any state on purpose.
         checks_hidden_state = exact and (is_worker or not (callbacks or any(script_hooks(optimizer))))
         local_state_check = LocalStateCheck(

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import torch
 
 from .model import Model
-from .nested import detached, differentiable, map_tensors
+from .nested import detached, map_tensors
 from .placeholders import is_placeholder, synthetic_state
 
 #: Part of PyTorch's error in the strict mode.
@@ -71,8 +71,7 @@ def _has_all_kernels(model: Model, samples: int) -> bool:
             for index in range(len(model) + 1):
                 inputs = map_tensors(torch.clone, detached(value))
                 value = model.run_layer(index, inputs) if index < len(model) else model.run_loss(inputs, target)
-                if roots := differentiable(value):
-                    model.trial_backward(roots, [torch.ones_like(root) for root in roots])
+                model.trial_backward(value)
                 model.zero_grad()
         except Exception as error:  # the startup checks report any other error, with its cause
             return _NO_KERNEL_MESSAGE not in str(error)

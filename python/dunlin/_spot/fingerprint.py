@@ -27,7 +27,7 @@ from .gradients import hooks
 from .interception import Interceptor
 from .loss_terms import trace
 from .model import Model
-from .nested import detached, differentiable, leaves, map_tensors, tensors
+from .nested import detached, leaves, map_tensors, tensors
 from .placeholders import is_placeholder, synthetic_state
 from .reachable_state import sampled_values
 from .unavailable import is_stand_in
@@ -314,8 +314,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                     else:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
                         mode.settings += [traced.term.site for traced in terms]
-                if roots := differentiable(value):
-                    model.trial_backward(roots, [synthetic_values(root) for root in roots])
+                model.trial_backward(value, synthetic_values)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()

@@ -225,12 +225,13 @@ class Model:
         if self.has_random_backward:
             self.seed_generators(f"{self.seed} {step} {lane} {layer} backward")
 
-    def trial_backward(self, roots: list[Tensor], gradients: list[Tensor]) -> None:
+    def trial_backward(self, output: Any, make_gradient: Callable[[Tensor], Tensor] = torch.ones_like) -> None:
         """Runs the backward pass of one layer before training, and updates `has_random_backward`."""
-        before = generator_states()
-        # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
-        torch.autograd.backward(roots, gradients, retain_graph=True)
-        self.has_random_backward |= generator_states() != before
+        if roots := differentiable(output):
+            gradients, before = list(map(make_gradient, roots)), generator_states()
+            # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
+            torch.autograd.backward(roots, gradients, retain_graph=True)
+            self.has_random_backward |= generator_states() != before
 
     def seed_generators(self, key: str) -> None:
         """Seeds the global generators of PyTorch, NumPy and Python."""

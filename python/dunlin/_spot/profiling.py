@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from . import fused_adam
 from .buffers import identical
 from .model import Model
-from .nested import detached, differentiable, map_tensors, tensors
+from .nested import detached, map_tensors, tensors
 from .paging import page_out
 
 _MAX_ROUNDS, _MAX_SECONDS = 8, 2.0
@@ -139,8 +139,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
     middle = _milliseconds()
     if model.is_joinable(index):  # a stage replays once, however many layers it has
         start += model.layers[index].replay_ms
-    if roots := differentiable(output):
-        model.trial_backward(roots, [torch.ones_like(root) for root in roots])
+    model.trial_backward(output)
     end = _milliseconds()
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()
