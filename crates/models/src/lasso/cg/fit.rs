@@ -237,7 +237,12 @@ impl Fit {
     /// Returns the last two entries of the requested vector, given the sum of [`Fit::write_request`] over all shards. The
     /// intercept's entry is at its optimum.
     pub(super) fn request_tail(&self, mean_prediction: f64) -> [f64; 2] {
-        match self.phase {
+        self.tail(self.phase, mean_prediction)
+    }
+
+    /// Returns the [`Fit::request_tail`] of any `phase`.
+    fn tail(&self, phase: Phase, mean_prediction: f64) -> [f64; 2] {
+        match phase {
             Phase::Means => [1.0, 0.0],
             Phase::Evaluate | Phase::Verify => [self.means[self.weights.len() + 1] - mean_prediction, -1.0],
             _ => [-mean_prediction, 0.0],
@@ -255,8 +260,7 @@ impl Fit {
 
     /// Returns the vector whose product with Z is the negative residual of the current coefficients.
     pub(super) fn residual_vector(&self) -> Vec<f64> {
-        let (column_means, other_means) = self.means.split_at(self.weights.len());
-        [&self.weights[..], &[other_means[1] - dot(&self.weights, column_means), -1.0]].concat()
+        [&self.weights[..], &self.tail(Phase::Evaluate, dot(&self.weights, &self.means))].concat()
     }
 
     /// Takes the requested product: its entries for the `columns`, and in `tail` those for the intercept, the target
@@ -409,16 +413,12 @@ impl Fit {
             return;
         }
         let optimal_length = (-slope / curvature.max(min_curvature)).max(0.0);
-        if optimal_length > max_length && self.may_cross_zero(objective, optimal_length, slope) {
-            let steps = self.weights.iter_mut().zip(&self.direction);
-            steps.for_each(|(weight, direction)| *weight += optimal_length * direction);
-            self.update_loss(totals, optimal_length);
-            self.pending = Some(Pending::Direction);
-            return;
-        }
+        let crosses_zero =
+            optimal_length > max_length && self.may_cross_zero(objective, optimal_length, slope);
+        let max_length = if crosses_zero { f64::INFINITY } else { max_length };
         let length = optimal_length.min(max_length);
         for (weight, direction) in self.weights.iter_mut().zip(&self.direction) {
-            let reaches_zero = objective.length_to_zero(*weight, *direction) <= length;
+            let reaches_zero = !crosses_zero && objective.length_to_zero(*weight, *direction) <= length;
             *weight = if reaches_zero { 0.0 } else { *weight + length * direction };
         }
         self.update_loss(totals, length);
