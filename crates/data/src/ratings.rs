@@ -24,7 +24,7 @@ mod tests;
 pub(crate) mod typed;
 
 use super::collective::Group;
-use super::csv::numbers::DecimalEvidence;
+use super::csv::numbers::{DecimalEvidence, MarkCheck};
 use super::csv::{TOTAL_ROW_LABELS, is_missing_class};
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
@@ -42,9 +42,7 @@ pub(crate) use columns::RatingsEvidence;
 use columns::{ABSENT, ColumnPositions, ITEM, RATING, ROLES, USER};
 pub(crate) use columns::{find_named_columns, is_user_name};
 use dunlin_error::{Error, Result};
-use dunlin_text::{
-    Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
-};
+use dunlin_text::{Decimals, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff};
 use ids::Ids;
 use layout::Layout;
 pub(crate) use matching::find_training_user;
@@ -196,9 +194,17 @@ struct ParseStats {
     rounded_ids: [Option<String>; 2],
     /// The evidence of the ratings; see [`LineFormat::watches_points`].
     decimals: DecimalEvidence,
+    /// The evidence of the ratings for which [`MarkCheck::is_doubtful`] holds.
+    doubtful_marks: DecimalEvidence,
 }
 
 impl ParseStats {
+    fn record_doubtful_mark(&mut self, check: Option<MarkCheck>, rating: &str) {
+        if check.is_some_and(|check| check.is_doubtful(rating)) {
+            self.doubtful_marks.add_doubtful(rating);
+        }
+    }
+
     fn append(mut self, next: ParseStats) -> ParseStats {
         self.dropped_rows.extend(next.dropped_rows.iter().map(|row| self.rows + row));
         self.rows += next.rows;
@@ -206,6 +212,7 @@ impl ParseStats {
         self.repeated_headers += next.repeated_headers;
         self.unrated += next.unrated;
         self.decimals.merge(&next.decimals);
+        self.doubtful_marks.merge(&next.doubtful_marks);
         for (first, later) in self.rounded_ids.iter_mut().zip(next.rounded_ids) {
             *first = first.take().or(later);
         }
@@ -217,6 +224,7 @@ impl ParseStats {
 struct RatingsParser {
     format: LineFormat,
     columns: ColumnPositions,
+    mark_check: Option<MarkCheck>,
     /// The fields of a repeated header. It is empty if there is none, or if it cannot be told from a row.
     header: Vec<Vec<u8>>,
     missing: Missing,
@@ -232,13 +240,9 @@ struct RatingsParser {
 }
 
 impl RatingsParser {
-    /// Creates a parser for a table with the given dialect and columns.
-    fn new(
-        dialect: &Dialect,
-        mut columns: ColumnPositions,
-        reader: Reader,
-        builder: RatingsBuilder,
-    ) -> RatingsParser {
+    /// Creates a parser for a table with this `layout`.
+    fn new(layout: &Layout, reader: Reader, builder: RatingsBuilder) -> RatingsParser {
+        let (dialect, mut columns) = (&layout.dialect, layout.columns.clone());
         let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
         if is_prediction {
             columns.by_role[RATING] = ABSENT;
@@ -266,6 +270,7 @@ impl RatingsParser {
         RatingsParser {
             format,
             columns,
+            mark_check: layout.mark_check,
             header,
             missing,
             keeps_empty_rows: is_prediction,
@@ -301,6 +306,7 @@ impl RatingsParser {
         RatingsParser {
             format,
             columns,
+            mark_check: None,
             header: Vec::new(),
             missing: options.missing,
             keeps_empty_rows: false,
@@ -345,8 +351,8 @@ impl RatingsParser {
         self.header.get(self.columns.by_role[USER]).is_some_and(|name| name == user)
     }
 
-    /// Parses a line that is blank, repeats the header, starts an item's block, is invalid, or contains quotes
-    /// or a watched point.
+    /// Parses a line that is blank, repeats the header, starts an item's block, is invalid, or contains quotes,
+    /// a thousands separator or a watched point.
     #[cold]
     fn parse_slow(&mut self, line: &[u8]) -> ParseResult<()> {
         if let Some(item) = parse_item_line(line).filter(|_| self.format.current_item.is_some()) {
@@ -394,6 +400,7 @@ impl RatingsParser {
             self.stats.decimals.add(rating_text);
             self.format.watches_points = self.stats.decimals.needs_points();
         }
+        self.stats.record_doubtful_mark(self.mark_check, rating_text);
         match parse_number(rating_text, self.format.decimals).filter(|value| (*value as f32).is_finite()) {
             Some(value) => self.builder.add(user, item, value as f32),
             None => Err(self.rating_error(rating, rating_text)),
@@ -496,9 +503,11 @@ fn finish(
     };
     let unknown_share = notes.unknown_rows.max(notes.unknown_columns) as f64 / stats.rows as f64;
     let (schema, mut remarks): (Schema, Vec<String>) = match layout {
-        Some(Layout { mut schema, columns, warnings, may_have_swapped_ids, .. }) => {
+        Some(Layout { dialect, mut schema, columns, mut warnings, may_have_swapped_ids, .. }) => {
             schema.decimal_comma = schema.decimal_comma.or(reader.inherited_decimal_comma(&stats.decimals));
-            let [user, item, _] = columns.by_role;
+            let [user, item, rating] = columns.by_role;
+            let name = dialect.names.get(rating).cloned().unwrap_or_else(|| rating.to_string());
+            warnings.extend(stats.doubtful_marks.doubtful_mark_warning(&name, dialect.decimals));
             let order = (may_have_swapped_ids && unknown_share >= SUSPICIOUS_UNKNOWN_SHARE)
                 .then(|| format!("the columns have no known names, and are read as user={user},item={item}"));
             (schema, columns.remark.or(order).into_iter().chain(warnings).collect())
@@ -571,9 +580,9 @@ fn parse_split(
 ) -> Result<(RatingsBuilder, ParseStats)> {
     let builder = RatingsBuilder::new(reader.options);
     let mut parser = match layout {
-        Some(Layout { dialect, columns, .. }) => {
-            input.skip(dialect.first_line - 1)?;
-            RatingsParser::new(dialect, columns.clone(), reader, builder)
+        Some(layout) => {
+            input.skip(layout.dialect.first_line - 1)?;
+            RatingsParser::new(layout, reader, builder)
         }
         None => RatingsParser::netflix(reader.options, builder),
     };
@@ -582,7 +591,6 @@ fn parse_split(
         dialect: layout.dialect.clone(),
         subheader: Subheader::new(),
         hints: layout.hints,
-        checks_decimal_mark: true,
         legacy_rules: reader.legacy_rules,
     }));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;

@@ -7,7 +7,7 @@ mod parent;
 mod text;
 mod typed;
 
-use super::numbers;
+use super::numbers::{self, MarkCheck};
 use super::profile::{ColumnType, MAX_TRACKED_VALUES, Profile};
 use super::scale_check::variance;
 use crate::column_lookup;
@@ -79,8 +79,8 @@ pub(super) struct Plan {
     pub(super) formats: Vec<NumberFormat>,
     /// Whether the decimal mark is a comma; `None` if neither the options nor the data determine it.
     pub(super) decimal_comma: Option<bool>,
-    /// Whether each column is numeric and has fractions in the sampled rows. Empty if the decimal marks need no checks.
-    pub(super) has_fractions: Vec<bool>,
+    /// The check of each column's decimal marks. Empty if they need none.
+    pub(super) mark_checks: Vec<MarkCheck>,
     /// See [`Schema::time_units`](crate::Schema::time_units).
     pub(super) time_units: BTreeMap<String, TimeUnit>,
     /// Whether the label column was chosen by its position or contents.
@@ -140,15 +140,9 @@ impl Plan {
             && self.ambiguities().eq(other.ambiguities())
     }
 
-    /// Returns whether a `field` of the column at `position` may be meant with the other decimal mark: if it groups
-    /// thousands in a column of fractions, or is in dollars and has a decimal comma.
+    /// Returns whether a `field` of the column at `position` may be meant with the other decimal mark.
     pub(super) fn has_doubtful_mark(&self, position: usize, field: &str) -> bool {
-        self.has_fractions.get(position).is_some_and(|has_fractions| match self.column_decimals(position) {
-            Decimals::Comma if field.contains(',') && numbers::is_in_dollars(field) => true,
-            Decimals::Comma => *has_fractions && field.contains('.'),
-            Decimals::Point => *has_fractions && field.contains(','),
-            Decimals::Plain => false,
-        })
+        self.mark_checks.get(position).is_some_and(|check| check.is_doubtful(field))
     }
 
     /// Parses a field of the numeric column at `position`.

@@ -54,7 +54,6 @@ impl Layout {
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
         let known_dialect = with_training_header(head, reader);
-        // If the first file has ambiguous commas itself, those of later files are no sign of another format.
         let first_decimals = known_dialect
             .as_ref()
             .map(|_| sniff(head, &hints).map_or(Decimals::Point, |found| found.decimals));
@@ -155,7 +154,6 @@ impl Layout {
             dialect: Dialect { decimals: self.first_decimals, ..self.dialect.clone() },
             subheader: self.subheader.clone(),
             hints: self.hints,
-            checks_decimal_mark: false,
             legacy_rules: self.rules == Rules::LegacyText,
         }));
         Ok(())

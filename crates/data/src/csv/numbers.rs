@@ -144,6 +144,13 @@ impl DecimalEvidence {
         }
     }
 
+    /// Adds a `field` for which [`MarkCheck::is_doubtful`] holds, unless an earlier one has shown the mark.
+    pub(crate) fn add_doubtful(&mut self, field: &str) {
+        if !self.point && !self.comma {
+            self.add(field);
+        }
+    }
+
     fn add_ambiguous(&mut self, field: &str) {
         let preference = |field: &str| (field.contains(','), field.contains(',') || !is_in_dollars(field));
         if self.ambiguous.as_ref().is_none_or(|example| preference(example) < preference(field)) {
@@ -175,8 +182,14 @@ impl DecimalEvidence {
         Some(format!("{}, use --decimal comma", self.describe_ambiguity(Decimals::Point)?))
     }
 
+    /// Returns a warning if the doubtful numbers of a `column` that is read with `decimals` are all ambiguous.
+    pub(crate) fn doubtful_mark_warning(&self, column: &str, decimals: Decimals) -> Option<String> {
+        let ambiguity = self.describe_ambiguity(decimals)?;
+        Some(format!("column {column:?}: {ambiguity}, write it in the format of the other numbers"))
+    }
+
     /// Gives both values of an ambiguous field that is read with `decimals`, unless another field shows the mark.
-    pub(super) fn describe_ambiguity(&self, decimals: Decimals) -> Option<String> {
+    fn describe_ambiguity(&self, decimals: Decimals) -> Option<String> {
         let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
         let number = FormattedNumber::split(field)?;
         let other = if decimals == Decimals::Comma { Decimals::Point } else { Decimals::Comma };
@@ -186,5 +199,39 @@ impl DecimalEvidence {
     /// Returns whether the decimal mark is a comma, or `None` if the evidence is absent or contradictory.
     pub(crate) fn is_decimal_comma(&self) -> Option<bool> {
         (self.point != self.comma).then_some(self.comma)
+    }
+}
+
+/// The check for numbers of one column that may be meant with the other decimal mark.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MarkCheck {
+    decimals: Decimals,
+    /// Whether a thousands separator would be unexpected after the sampled numbers.
+    doubts_grouping: bool,
+}
+
+impl MarkCheck {
+    /// Creates the check for a column that is read with `decimals` and starts with the fields of `sample`.
+    pub(crate) fn new<'a>(decimals: Decimals, sample: impl Iterator<Item = &'a str>) -> MarkCheck {
+        let (mut has_fractions, mut has_points) = (false, false);
+        for field in sample {
+            if let Some(value) = FormattedNumber::split(field).and_then(|number| number.value(decimals)) {
+                has_fractions |= value.fract() != 0.0;
+                has_points |= field.contains('.');
+            }
+        }
+        // Most programs write decimal points, so a first point is doubtful even among whole numbers.
+        let doubts_grouping = has_fractions || decimals == Decimals::Comma && !has_points;
+        MarkCheck { decimals, doubts_grouping }
+    }
+
+    /// Returns whether the number `field` groups thousands unexpectedly, or is in dollars and has a decimal comma.
+    pub(crate) fn is_doubtful(self, field: &str) -> bool {
+        match self.decimals {
+            Decimals::Comma if field.contains(',') && is_in_dollars(field) => true,
+            Decimals::Comma => self.doubts_grouping && field.contains('.'),
+            Decimals::Point => self.doubts_grouping && field.contains(','),
+            Decimals::Plain => false,
+        }
     }
 }

@@ -126,11 +126,7 @@ impl ParseStats {
         }
         warnings.extend(self.late_decimals.thousands_warning());
         warnings.extend(self.doubtful_marks.iter().filter_map(|(position, evidence)| {
-            let ambiguity = evidence.describe_ambiguity(plan.column_decimals(*position))?;
-            Some(format!(
-                "column {:?}: {ambiguity}, write it in the format of the other numbers",
-                column(position)
-            ))
+            evidence.doubtful_mark_warning(column(position), plan.column_decimals(*position))
         }));
         for (index, value) in &self.rounded_categories {
             warnings.push(format!(

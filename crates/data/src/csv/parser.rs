@@ -232,10 +232,7 @@ impl<'a> RowParser<'a> {
 
     fn record_doubtful_mark(&mut self, position: usize, field: &str) {
         if self.plan.has_doubtful_mark(position, field) {
-            let evidence = self.stats.doubtful_marks.entry(position).or_default();
-            if !evidence.point && !evidence.comma {
-                evidence.add(field);
-            }
+            self.stats.doubtful_marks.entry(position).or_default().add_doubtful(field);
         }
     }
 

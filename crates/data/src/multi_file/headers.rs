@@ -6,7 +6,7 @@ use crate::messages::{count_with_noun, join_truncated};
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
-    AmbiguousDialect, Decimals, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
+    AmbiguousDialect, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,6 @@ pub(crate) struct FirstTable {
     pub(crate) dialect: Dialect,
     pub(crate) subheader: Subheader,
     pub(crate) hints: Hints,
-    /// Whether to warn about a later file that may have another decimal mark. The parser of tables checks every number itself.
-    pub(crate) checks_decimal_mark: bool,
     /// Whether later files are read as older releases did, which stored runs rely on.
     pub(crate) legacy_rules: bool,
 }
@@ -122,13 +120,9 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<St
     let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())?;
-    let decimal_warning = table
-        .checks_decimal_mark
-        .then(|| decimal_mark_warning(next.name(), &head, &dialect, table))
-        .flatten();
     let unit_warning =
         subheader_warning((&read_subheader(&head, &dialect), next.name()), (&table.subheader, file));
-    let warnings = [skipped_rows_warning(next.name(), &head, &dialect), decimal_warning, unit_warning];
+    let warnings = [skipped_rows_warning(next.name(), &head, &dialect), unit_warning];
     Ok(warnings.into_iter().flatten().collect())
 }
 
@@ -168,26 +162,6 @@ fn skipped_rows_warning(file: &str, head: &str, dialect: &Dialect) -> Option<Str
         let lines = count_with_noun(count, "line");
         format!("skipped {lines} at the start of {file} as a title or comment; if they are rows, add the header to that file")
     })
-}
-
-/// Returns a warning if all marks in the numbers of a later `file` may be the decimal mark that the first table does not use.
-fn decimal_mark_warning(file: &str, head: &str, dialect: &Dialect, first: &FirstTable) -> Option<String> {
-    let (expected, other, mark, contrast) = match first.dialect.decimals {
-        Decimals::Comma => (Decimals::Comma, Decimals::Plain, '.', "decimal commas"),
-        Decimals::Plain => (Decimals::Point, Decimals::Comma, ',', "no commas in its first numbers"),
-        Decimals::Point => return None,
-    };
-    let is_number = |field: &str, decimals| parse_number(field, decimals).is_some();
-    let fields = rows(head, dialect).flatten().flat_map(|row| row.fields);
-    let marked: Vec<String> =
-        fields.filter(|field| field.contains(['.', ',']) && is_number(field, expected)).collect();
-    let is_ambiguous = |field: &String| field.contains(mark) && is_number(field, other);
-    let field = marked.first().filter(|_| marked.iter().all(is_ambiguous))?;
-    Some(format!(
-        "{field} in {file} may be read as {}, because {} has {contrast}; use one number format in all files",
-        field.replace(mark, ""),
-        first.name
-    ))
 }
 
 /// Returns the first lines of a table, as [`without_byte_order_mark`] gives them.

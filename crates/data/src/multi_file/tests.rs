@@ -162,15 +162,24 @@ fn a_number_that_may_have_another_decimal_mark_is_reported_once_unless_its_colum
 }
 
 #[test]
-fn a_ratings_file_that_may_have_another_decimal_mark_is_reported() {
-    let options = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
-    for (rows, is_reported) in
-        [("a;y;1.125\nb;x;2.250\n", true), ("a;y;1.125\nb;x;2,5\n", false), ("a;y;3\n", false)]
-    {
-        let [first, second] = ["a;x;1,5\nb;y;2,25\n", rows].map(|rows| format!("user;item;rating\n{rows}"));
-        let directory = TestDir::with_files(&[("0.csv", &first), ("1.csv", &second), ("2.csv", &first)]);
-        let warnings = read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat();
-        assert_eq!(warnings.contains("1.csv may be read as 1125"), is_reported, "{second}: {warnings}");
+fn a_doubtful_mark_is_reported_in_any_row_of_ratings() {
+    let warnings = |first: &str, last: &str, decimal_comma| {
+        let part = |rating: &str, rows: usize, last: &str| {
+            let rows: String = (0..rows).map(|item| format!("1;{item};{rating};0,5\n")).collect();
+            format!("user;item;rating;price\n{rows}2;0;{last};1\n")
+        };
+        let directory =
+            TestDir::with_files(&[("0.csv", &part(first, 300, first)), ("1.csv", &part("3", 20_000, last))]);
+        let options = ReadOptions { kind: Some(Kind::Ratings), decimal_comma, ..one_block() };
+        read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat()
+    };
+    for first in ["2,5", "2"] {
+        let expected = r#"column "rating": 1.125 is read as 1125; if it means 1.125,"#;
+        assert_eq!(warnings(first, "1.125", None).matches(expected).count(), 1, "{first}");
+        assert!(!warnings(first, "1.125", Some(true)).contains("if it means"), "{first}");
+    }
+    for (first, last) in [("2,5", "1,125"), ("2,5", "1.125,5"), ("1.400", "1.125")] {
+        assert!(!warnings(first, last, None).contains("if it means"), "{first} and {last}");
     }
 }
 
@@ -312,13 +321,16 @@ fn a_doubtful_mark_is_reported_in_any_row_of_any_part() {
     for (first, last, expected) in [
         ("2.5;1.5", "1,250;1.5", r#"column "x": 1,250 is read as 1250; if it means 1.25,"#),
         ("2,5;1,5", "2,5;1.250", r#"column "y": 1.250 is read as 1250; if it means 1.25,"#),
+        ("480;1,5", "1.125;2", r#"column "x": 1.125 is read as 1125; if it means 1.125,"#),
         ("$480;1,5", "$1,250;1,5", r#"column "x": $1,250 is read as 1.25; if it means 1250,"#),
     ] {
         assert!(warnings(first, last, None).contains(expected), "{last}");
         assert!(!warnings(first, last, Some(first.contains(','))).contains("if it means"), "{last}");
     }
     // Whole numbers are often grouped, and a number with both marks shows the format.
-    for (first, last) in [("480;1.5", "1,250;1.5"), ("2.5;1.5", "1,250;1.5;0\n1,250.5;1.5")] {
+    for (first, last) in
+        [("480;1.5", "1,250;1.5"), ("1.400;1,5", "1.125;2"), ("2.5;1.5", "1,250;1.5;0\n1,250.5;1.5")]
+    {
         assert_eq!(warnings(first, last, None), "", "{last}");
     }
 }

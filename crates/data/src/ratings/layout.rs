@@ -9,7 +9,7 @@ use super::matching::{NewFile, count_known, find_training_columns, training_posi
 use crate::Schema;
 use crate::collective::Group;
 use crate::column_lookup::by_name_or_position;
-use crate::csv::numbers::DecimalEvidence;
+use crate::csv::numbers::{DecimalEvidence, MarkCheck};
 use crate::input::Input;
 use crate::multi_file::{find_repeated_header, include_leading_rows};
 use crate::reader::{Purpose, Reader};
@@ -22,6 +22,8 @@ const SAMPLE_ROWS: usize = 200;
 pub(super) struct Layout {
     pub(super) dialect: Dialect,
     pub(super) columns: ColumnPositions,
+    /// The check of the ratings' decimal marks, unless `--decimal` has settled them.
+    pub(super) mark_check: Option<MarkCheck>,
     /// The hints for detecting the dialect of the remaining files of a dataset.
     pub(super) hints: Hints,
     pub(super) schema: Schema,
@@ -92,13 +94,14 @@ impl Layout {
         }
         warning = warning.or_else(|| missing_counts_warning(&dialect, &columns, reader, training_schema));
         let mut evidence = DecimalEvidence::default();
-        sample
-            .iter()
-            .filter_map(|row| row.fields.get(columns.by_role[RATING]))
-            .for_each(|field| evidence.add(field));
+        let ratings =
+            sample.iter().filter_map(|row| row.fields.get(columns.by_role[RATING])).map(String::as_str);
+        ratings.clone().for_each(|field| evidence.add(field));
         if let Some(training_schema) = training_decimals {
             dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(training_schema));
         }
+        let mark_check = (reader.options.decimal_comma.is_none() && !reader.legacy_rules)
+            .then(|| MarkCheck::new(dialect.decimals, ratings));
         let mut schema = Schema {
             header: Some(!dialect.names.is_empty()),
             decimal_comma: match dialect.decimals {
@@ -120,6 +123,7 @@ impl Layout {
         Ok(Layout {
             dialect,
             columns,
+            mark_check,
             hints,
             schema,
             warnings: Vec::from_iter(warning),

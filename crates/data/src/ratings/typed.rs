@@ -6,6 +6,7 @@ use super::layout::Layout;
 use super::{ParseStats, RatingsBuilder, SELECT_COLUMNS, find_named_columns};
 use crate::columnar::{Batch, Cell, FieldKind, IdCache, RowError, Scalars, Table};
 use crate::csv::is_missing_class;
+use crate::csv::numbers::MarkCheck;
 use crate::parse::{ParseResult, bad_number};
 use crate::reader::Purpose;
 use crate::splits::Splits;
@@ -72,6 +73,7 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
             reader,
             names: positions.iter().map(|position| table.fields[*position].name.as_str()).collect(),
             decimals: layout.dialect.decimals,
+            mark_check: layout.mark_check,
             builder: RatingsBuilder::new(reader.options),
             stats: ParseStats::default(),
             caches: Default::default(),
@@ -90,6 +92,7 @@ struct BatchParser<'a> {
     names: Vec<&'a str>,
     /// The decimal mark of ratings that are stored as text.
     decimals: Decimals,
+    mark_check: Option<MarkCheck>,
     builder: RatingsBuilder,
     stats: ParseStats,
     caches: [IdCache; 2],
@@ -107,7 +110,10 @@ impl BatchParser<'_> {
             && !self.reader.options.is_implicit_feedback();
         let ratings = match columns.get(RATING) {
             Some(ratings) => ratings.to_numbers(|cell| match cell {
-                Cell::Text(text) => parse_number(text, self.decimals).unwrap_or(f64::NAN),
+                Cell::Text(text) => {
+                    self.stats.record_doubtful_mark(self.mark_check, text);
+                    parse_number(text, self.decimals).unwrap_or(f64::NAN)
+                }
                 other => other.number(),
             }),
             None => vec![if is_unrated { 0.0 } else { 1.0 }; batch.rows],

@@ -2,7 +2,7 @@
 
 use super::{Columns, Plan, Role};
 use crate::csv::labels::has_leading_zero;
-use crate::csv::numbers::{DecimalEvidence, FormattedNumber, is_in_dollars, parse_unitless};
+use crate::csv::numbers::{DecimalEvidence, FormattedNumber, MarkCheck, is_in_dollars, parse_unitless};
 use crate::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
 use crate::messages::join_truncated;
 use dunlin_text::{Decimals, Separator, is_missing, parse_number};
@@ -113,14 +113,9 @@ impl Columns<'_> {
             self.choose_column_decimals(plan, table_has_comma, &undecided, profile);
         }
         if allows_column_marks && self.text_decimal_comma.is_none() {
-            let has_fractions = |position: usize| {
-                matches!(plan.roles[position], Role::Number(_) | Role::Label | Role::Weight)
-                    && self
-                        .values(position)
-                        .filter_map(|field| plan.number(position, field))
-                        .any(|value| value.fract() != 0.0)
-            };
-            plan.has_fractions = (0..plan.roles.len()).map(has_fractions).collect();
+            let check =
+                |position: usize| MarkCheck::new(plan.column_decimals(position), self.values(position));
+            plan.mark_checks = (0..plan.roles.len()).map(check).collect();
         }
     }
 
