@@ -24,7 +24,7 @@ mod warnings;
 pub(crate) use file::{BatchFile, ReadMode, VALUE_BYTES, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use pandas::{RangeIndex, period_frequency};
-pub(crate) use partitions::{parse as directory_values, value_of as directory_value, varying_keys};
+pub(crate) use partitions::{parse as directory_values, varying_keys};
 pub(crate) use polars::has_wide_integers;
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};

@@ -5,8 +5,8 @@
 
 use crate::column_lookup;
 use crate::columnar::{
-    BatchFile, FileWarnings, RangeIndex, ReadMode, Scalars, directory_value, directory_values,
-    has_inexact_duration, has_wide_integers, period_frequency, varying_keys,
+    BatchFile, FileWarnings, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration,
+    has_wide_integers, period_frequency, varying_keys,
 };
 use crate::container::is_columnar;
 use crate::decode_errors::{add_location, catch_panic, decode_error};
@@ -42,6 +42,8 @@ pub struct IdColumns {
     splits: Mutex<BTreeMap<usize, (Spool, bool)>>,
     /// The versions of the Parquet or Arrow files from which the rows were read.
     pub(crate) manifest: OnceLock<Manifest>,
+    /// The warnings about those files that came with the rows. An ID column may also be a feature.
+    pub(crate) reported: OnceLock<FileWarnings>,
     file: Option<Arc<ScratchFile>>,
 }
 
@@ -112,7 +114,13 @@ impl IdColumns {
             )));
         }
         let file = scratch.map(|scratch| scratch.file("ids")).transpose()?;
-        Ok(IdColumns { names: names.to_vec(), splits: Mutex::default(), manifest: OnceLock::new(), file })
+        Ok(IdColumns {
+            names: names.to_vec(),
+            splits: Mutex::default(),
+            manifest: OnceLock::new(),
+            reported: OnceLock::new(),
+            file,
+        })
     }
 
     /// Returns the output names of the columns at `positions`. A column that was selected by position gets its name in
@@ -148,11 +156,11 @@ impl IdColumns {
         let splits = std::mem::take(&mut *lock(&self.splits));
         let count = splits.values().position(|(_, is_last)| *is_last).map_or(0, |last| last + 1);
         let recorded = splits.into_values().take(count).map(|(spool, _)| spool).reduce(Spool::append);
-        let mut warnings = FileWarnings::default();
-        let (spool, types) = match recorded {
-            Some(spool) => (spool, vec![IdType::Text; self.names.len()]),
-            None => self.read_columnar(source, rows + dropped.len() > 0, &mut warnings)?,
+        let (spool, types, mut warnings) = match recorded {
+            Some(spool) => (spool, vec![IdType::Text; self.names.len()], FileWarnings::default()),
+            None => self.read_columnar(source, rows + dropped.len() > 0)?,
         };
+        self.reported.get().into_iter().for_each(|reported| warnings.remove(reported));
         let current = || FileSet::list_on_this_host(source).map(|files| files.manifest());
         if self.manifest.get().is_some_and(|manifest| current().as_ref() != Some(manifest)) {
             return Err(Error::Data(format!(
@@ -168,72 +176,70 @@ impl IdColumns {
         Ok(IdRows { names, types, warnings, spool, chunk: Vec::new(), offset: 0, row: 0, dropped })
     }
 
-    fn read_columnar(
-        &self,
-        source: &str,
-        has_rows: bool,
-        warnings: &mut FileWarnings,
-    ) -> Result<(Spool, Vec<IdType>)> {
-        let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
+    fn read_columnar(&self, source: &str, has_rows: bool) -> Result<(Spool, Vec<IdType>, FileWarnings)> {
+        let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
+        let (mut names, mut types) = (self.names.clone(), vec![ColumnType::default(); self.names.len()]);
         // Files may order their columns differently, so positions refer to the first one.
-        let (mut types, mut selected) = (vec![ColumnType::default(); self.names.len()], None::<Vec<String>>);
-        for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
-            let size = storage::metadata(&name)?.map(|metadata| metadata.bytes);
-            if size == Some(0) {
-                continue;
+        let mut selected = None::<Vec<String>>;
+        let select = |file: &BatchFile, header: &[&str]| match &selected {
+            Some(selected) => {
+                positions(selected, header, 0).map_err(|error| Error::Data(format!("{}: {error}", file.name)))
             }
-            let (Some(size), true) = (size, is_columnar(&name)?) else {
-                return Err(Error::Usage(format!(
-                    "--id-columns applies to delimited tables, Parquet and Arrow; {name} has no columns to copy"
-                )));
-            };
-            let file = BatchFile::open(&name, size)?;
-            // The first file with rows defines the columns, or else the first file.
-            if (has_rows || selected.is_some()) && !file.has_rows()? {
-                continue;
+            None => {
+                let positions = positions(&self.names, header, header.len())?;
+                names = self.output_names(header, &positions);
+                selected = Some(positions.iter().map(|position| header[*position].into()).collect());
+                Ok(positions)
             }
-            let implicit = implicit_columns(&file);
-            let header = column_names(&file, &implicit);
-            let positions = match &selected {
-                Some(names) => {
-                    positions(names, &header, 0).map_err(|error| Error::Data(format!("{name}: {error}")))?
-                }
-                None => {
-                    let positions = positions(&self.names, &header, header.len())?;
-                    spool.names = self.output_names(&header, &positions);
-                    selected = Some(positions.iter().map(|position| header[*position].into()).collect());
-                    positions
-                }
-            };
-            let directories = directory_values(&name);
-            for_each_batch(&file, &positions, &implicit, |rows, columns| {
-                for (column, key) in columns.iter().zip(positions.iter().map(|position| header[*position])) {
-                    if let (Some(values), Some(directory)) =
-                        (&column.scalars, directory_value(&directories, key))
-                        && !matches!(column.value_type, DataType::Duration(_))
-                    {
-                        warnings.check_directory(&name, (key, directory), values, rows);
-                    }
-                }
-                for (column_type, column) in types.iter_mut().zip(&mut *columns) {
-                    column.pad_timestamps();
-                    column_type.add(column);
-                }
-                for row in 0..rows {
-                    columns
-                        .iter()
-                        .for_each(|column| spool.push(column.values[row].as_deref().map(str::as_bytes)));
-                    spool.end_row()?;
-                }
-                Ok(())
-            })?;
-            for position in positions.into_iter().filter(|position| *position < file.schema().fields().len())
-            {
-                warnings.check_nanoseconds(&file, &(0..size), position)?;
+        };
+        let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
+        let outcome = read_files(&files, has_rows, select, |_, rows, columns| {
+            for (column_type, column) in types.iter_mut().zip(&mut *columns) {
+                column.pad_timestamps();
+                column_type.add(column);
             }
-        }
-        Ok((spool, types.into_iter().map(|column| column.id_type).collect()))
+            for row in 0..rows {
+                columns
+                    .iter()
+                    .for_each(|column| spool.push(column.values[row].as_deref().map(str::as_bytes)));
+                spool.end_row()?;
+            }
+            Ok(())
+        })?;
+        let warnings = outcome.map_err(|name| {
+            Error::Usage(format!(
+                "--id-columns applies to delimited tables, Parquet and Arrow; {name} has no columns to copy"
+            ))
+        })?;
+        Ok((Spool { names, ..spool }, types.into_iter().map(|column| column.id_type).collect(), warnings))
     }
+}
+
+/// Passes each batch of the Parquet or Arrow `files` to `visit`, with the file's name and the number of rows. `select`
+/// chooses the columns from a file's column names. Files without rows are skipped, except the first one unless the dataset
+/// `has_rows`. The inner error is the name of a file of another kind.
+fn read_files(
+    files: &[String],
+    has_rows: bool,
+    mut select: impl FnMut(&BatchFile, &[&str]) -> Result<Vec<usize>>,
+    mut visit: impl FnMut(&str, usize, &mut [TextColumn]) -> Result<()>,
+) -> Result<std::result::Result<FileWarnings, &str>> {
+    let (mut warnings, mut needs_rows) = (FileWarnings::default(), has_rows);
+    for name in files {
+        let file = match storage::metadata(name)? {
+            Some(metadata) if metadata.bytes == 0 => continue,
+            Some(metadata) if is_columnar(name)? => BatchFile::open(name, metadata.bytes)?,
+            _ => return Ok(Err(name)),
+        };
+        if std::mem::replace(&mut needs_rows, true) && !file.has_rows()? {
+            continue;
+        }
+        let implicit = implicit_columns(&file);
+        let positions = select(&file, &column_names(&file, &implicit))?;
+        for_each_batch(&file, &positions, &implicit, |rows, columns| visit(name, rows, columns))?;
+        warnings.append(file.take_warnings());
+    }
+    Ok(Ok(warnings))
 }
 
 /// Returns the positions of the ID columns `names` in a table with `width` columns.
@@ -251,14 +257,14 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
 
 /// Returns the user IDs in a text file with one per line, in standard input (`-`), or in Parquet or Arrow files. These need
 /// a single column, or the user column of the `training` data. It skips nulls and empty lines, and removes the quotes in a
-/// `.csv` file. If a text file `has_header`, its first ID is skipped.
+/// `.csv` file. If a text file `has_header`, its first ID is skipped. Also returns the warnings about the values.
 ///
 /// # Errors
 /// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has no such column, or has
 /// floats that are too large to be exact.
-pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<Vec<String>> {
-    if let Some(ids) = read_columnar_ids(source, training)? {
-        return Ok(ids);
+pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<(Vec<String>, Vec<String>)> {
+    if let Some((ids, warnings)) = read_columnar_ids(source, training)? {
+        return Ok((ids, warnings.into_messages()));
     }
     // `Input::open` would report a missing file with another exit code.
     let reader: Box<dyn Read> = match source {
@@ -282,47 +288,43 @@ pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<Vec
         ids.extend(Some(String::from_utf8_lossy(id).trim().to_string()).filter(|id| !id.is_empty()));
         Ok(splitter.is_open())
     })?;
-    Ok(ids.into_iter().skip(has_header.into()).collect())
+    Ok((ids.into_iter().skip(has_header.into()).collect(), Vec::new()))
 }
 
 /// Returns the non-null user IDs in Parquet or Arrow files, or `None` if `source` has another kind of file.
-fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<Vec<String>>> {
+fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<String>, FileWarnings)>> {
     let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
     storage::table_formats::check(source, &files)?;
-    let has_keys = !varying_keys(files.iter().map(String::as_str).collect()).is_empty();
-    let mut ids = Vec::new();
-    for name in files {
-        let file = match storage::metadata(&name)? {
-            Some(metadata) if metadata.bytes == 0 && name != source => continue,
-            Some(metadata) if is_columnar(&name)? => BatchFile::open(&name, metadata.bytes)?,
-            _ => return Ok(None),
-        };
-        let implicit = implicit_columns(&file);
-        let header: Vec<String> = column_names(&file, &implicit).into_iter().map(String::from).collect();
-        let position = match (find_training_user(&header, training), &file.named_columns()[..]) {
-            (Some(position), _) => position,
-            // The users may be in the names of the directories instead.
-            (None, [only]) if !has_keys || is_user_name(&header[*only]) => *only,
-            _ => {
-                return Err(Error::Data(format!(
-                    "{name}: expected a single column of IDs, or the user column of the training data; found {}. Give the \
-                     column of IDs the name that it had in training",
-                    join_truncated(header.into_iter())
-                )));
-            }
-        };
-        for_each_batch(&file, &[position], &implicit, |_, columns| {
-            if let Some(id) = columns[0].find_rounded_integer() {
-                return Err(Error::Data(format!(
-                    "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
-                     them as integers or text"
-                )));
-            }
-            ids.extend(columns[0].values.iter().flatten().cloned());
-            Ok(())
-        })?;
+    if files == [source] && storage::metadata(source)?.is_none_or(|metadata| metadata.bytes == 0) {
+        return Ok(None);
     }
-    Ok(Some(ids))
+    let has_keys = !varying_keys(files.iter().map(String::as_str).collect()).is_empty();
+    let select = |file: &BatchFile, header: &[&str]| {
+        let header: Vec<String> = header.iter().map(ToString::to_string).collect();
+        match (find_training_user(&header, training), &file.named_columns()[..]) {
+            (Some(position), _) => Ok(vec![position]),
+            // The users may be in the names of the directories instead.
+            (None, [only]) if !has_keys || is_user_name(&header[*only]) => Ok(vec![*only]),
+            _ => Err(Error::Data(format!(
+                "{}: expected a single column of IDs, or the user column of the training data; found {}. Give the \
+                 column of IDs the name that it had in training",
+                file.name,
+                join_truncated(header.into_iter())
+            ))),
+        }
+    };
+    let mut ids = Vec::new();
+    let outcome = read_files(&files, true, select, |name, _, columns| {
+        if let Some(id) = columns[0].find_rounded_integer() {
+            return Err(Error::Data(format!(
+                "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
+                 them as integers or text"
+            )));
+        }
+        ids.extend(columns[0].values.iter().flatten().cloned());
+        Ok(())
+    })?;
+    Ok(outcome.ok().map(|warnings| (ids, warnings)))
 }
 
 /// A column whose values are not stored in the file.
@@ -542,7 +544,7 @@ pub struct IdRows {
     pub names: Vec<String>,
     /// The type of each column. Those of text tables are text, so `007` stays `007`.
     pub types: Vec<IdType>,
-    /// The warnings about the values in Parquet or Arrow files.
+    /// The warnings about the values in Parquet or Arrow files, except those that the reader has given with the rows.
     pub warnings: Vec<String>,
     spool: Spool,
     chunk: Vec<u8>,

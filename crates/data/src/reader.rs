@@ -570,7 +570,11 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
         Format::Docword => docword::typed::read(splits, &table, reader)?.into(),
         _ => csv::typed::read(splits, &mut table, reader)?,
     };
-    loaded.notes.understood.remarks.extend(table.into_warnings()?);
+    let warnings = table.into_warnings()?;
+    if let Some(id_columns) = reader.id_columns {
+        id_columns.reported.get_or_init(|| warnings.clone());
+    }
+    loaded.notes.understood.remarks.extend(warnings.into_messages());
     Ok(loaded)
 }
 

@@ -91,9 +91,7 @@ impl Predict {
         log_data_warnings(&self.file, &notes);
         let rows = (0..data.len()).map(|block| data.rows(block)).sum();
         let ids = ids.map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
-        // An ID column may also be a feature, whose warnings have been logged.
-        let id_warnings = ids.iter().flat_map(|ids| &ids.warnings);
-        for warning in id_warnings.filter(|warning| !notes.understood.remarks.contains(warning)) {
+        for warning in ids.iter().flat_map(|ids| &ids.warnings) {
             log_line(&format!("dunlin: warning: {warning}"));
         }
         let format = match (self.labels, self.json, self.table) {

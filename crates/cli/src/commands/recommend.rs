@@ -107,7 +107,9 @@ impl Recommend {
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
             let header = self.read_args.apply_to(ReadOptions::default())?.header;
-            let ids = read_ids(&file.to_string_lossy(), saved_model.schema(), header == Some(true))?;
+            let (ids, warnings) =
+                read_ids(&file.to_string_lossy(), saved_model.schema(), header == Some(true))?;
+            warnings.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
             let is_header = |id: &String| {
                 header.is_none() && saved_model.schema().has_named_column(id) && !known_ids.contains(id)
             };

@@ -2,6 +2,7 @@
 
 use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
+use super::warnings::{FileChecks, FileWarnings};
 use crate::container::{Container, detect};
 use crate::decode_errors::{add_location, catch_panic, decode_error};
 use crate::splits::FileRange;
@@ -79,6 +80,7 @@ pub(crate) struct BatchFile<'a> {
     pub(crate) name: &'a str,
     size: u64,
     contents: Contents,
+    checks: FileChecks<'a>,
 }
 
 enum Contents {
@@ -106,12 +108,12 @@ impl<'a> BatchFile<'a> {
             )),
             other => add_location(name, other),
         })?;
-        Ok(BatchFile { name, size, contents })
+        Ok(BatchFile { name, size, contents, checks: FileChecks::new(name) })
     }
 
     pub(crate) fn schema(&self) -> &SchemaRef {
         match &self.contents {
-            Contents::Parquet(file) => file.schema(),
+            Contents::Parquet(file) => &file.schema,
             Contents::IpcFile(file) => &file.schema,
             Contents::IpcStream(schema) => schema,
             Contents::Frame(frame) => frame.schema_ref(),
@@ -139,11 +141,9 @@ impl<'a> BatchFile<'a> {
         Ok(true)
     }
 
-    /// Returns whether decoding drops nanoseconds from the `column` at this position in the batches that start in `bytes`.
-    pub(super) fn loses_nanoseconds(&self, bytes: &Range<u64>, column: usize) -> Result<bool> {
-        let Contents::Parquet(file) = &self.contents else { return Ok(false) };
-        catch_panic(|| file.loses_nanoseconds(self.name, self.parts_in(bytes), column))
-            .map_err(|error| add_location(self.name, error))
+    /// Returns the warnings about the values in the batches that have been read.
+    pub(crate) fn take_warnings(&self) -> FileWarnings {
+        self.checks.take_warnings()
     }
 
     /// Estimates the decoded size from the metadata. A stream has no list of its batches.
@@ -166,6 +166,7 @@ impl<'a> BatchFile<'a> {
                 name: range.name,
                 size: range.size,
                 contents: Contents::Frame(frame.clone()),
+                checks: FileChecks::new(range.name),
             });
         }
         let mut file = BatchFile::open(range.name, range.size)?;
@@ -215,7 +216,7 @@ impl<'a> BatchFile<'a> {
         let parts = self.parts_in(bytes);
         let result = catch_panic(|| match &self.contents {
             _ if parts.is_empty() => Ok(Box::new(std::iter::empty()) as Batches),
-            Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, read_mode)),
+            Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, read_mode, &self.checks)),
             Contents::IpcFile(file) => file.batches(self.name, parts, columns),
             Contents::IpcStream(_) => ipc::stream_batches(self.name, self.size, columns),
             Contents::Frame(frame) => {
@@ -229,7 +230,13 @@ impl<'a> BatchFile<'a> {
         let mut batches = or_error(result);
         let checked_batches =
             std::iter::from_fn(move || catch_panic(|| batches.next().transpose()).transpose());
-        Box::new(checked_batches.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))
+        let with_rows =
+            checked_batches.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0));
+        Box::new(with_rows.inspect(move |batch| {
+            for (array, column) in batch.iter().flat_map(RecordBatch::columns).zip(columns) {
+                self.checks.check_directory(self.schema().field(*column), array);
+            }
+        }))
     }
 
     /// Formats the file name and row number for a message. `row` is zero-based, and counts from the first

@@ -1,25 +1,24 @@
 //! Record batches from the row groups of a Parquet file.
 
 mod chunks;
+mod int96;
 mod spill;
 
 use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
 use super::polars;
+use super::warnings::FileChecks;
 use crate::decode_errors::decode_error;
-use arrow_array::cast::AsArray;
-use arrow_array::types::{TimestampMicrosecondType, TimestampNanosecondType};
-use arrow_schema::{DataType, Schema, SchemaRef, TimeUnit};
+use arrow_schema::{DataType, Schema, SchemaRef};
 use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;
+use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
-use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask};
 use parquet::basic::{Encoding, Type};
 use parquet::file::metadata::{
     ColumnChunkMetaData, ParquetMetaDataOptions, ParquetMetaDataReader, ParquetStatisticsPolicy,
 };
-use parquet::schema::types::TypePtr;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -35,8 +34,8 @@ const MIN_COUNTED_METADATA_BYTES: usize = 4 << 20;
 /// The footer of a Parquet file.
 pub(super) struct ParquetFile {
     metadata: ArrowReaderMetadata,
-    /// The metadata that decodes INT96 timestamps as nanoseconds, if `metadata` decodes them as microseconds instead.
-    nanosecond_metadata: Option<ArrowReaderMetadata>,
+    /// The schema of the batches. It differs from that of `metadata` in the [`int96`] columns.
+    pub(super) schema: SchemaRef,
     size: u64,
     /// The byte position of each row group. If a group is stored before its predecessor, it gets the
     /// predecessor's position, so that the list ascends.
@@ -86,22 +85,14 @@ impl ParquetFile {
                 ArrowReaderMetadata::try_new(metadata, ArrowReaderOptions::new().with_schema(schema.into()))
             })
             .map_err(decode_error)?;
-        let (metadata, nanosecond_metadata) =
-            match with_int96_as_microseconds(&metadata).map_err(decode_error)? {
-                Some(converted) => (converted, Some(metadata)),
-                None => (metadata, None),
-            };
-        Ok(ParquetFile { metadata, nanosecond_metadata, size, starts, budget: None })
-    }
-
-    pub(super) fn schema(&self) -> &SchemaRef {
-        self.metadata.schema()
+        let (metadata, schema) = int96::decode_as_bytes(metadata).map_err(decode_error)?;
+        Ok(ParquetFile { metadata, schema, size, starts, budget: None })
     }
 
     pub(super) fn decoded_size(&self) -> DecodedSize {
         let chunks = self.metadata.metadata().row_groups().iter().flat_map(|group| group.columns());
         let bytes: f64 = chunks.map(|chunk| value_bytes(chunk) as f64).sum();
-        let metadata = self.metadata.metadata().memory_size() + COLUMN_BYTES * self.schema().fields().len();
+        let metadata = self.metadata.metadata().memory_size() + COLUMN_BYTES * self.schema.fields().len();
         let indivisible_bytes = if metadata < MIN_COUNTED_METADATA_BYTES { 0 } else { metadata as u64 };
         DecodedSize { expansion: bytes / self.size as f64, indivisible_bytes }
     }
@@ -111,44 +102,22 @@ impl ParquetFile {
         groups.iter().fold(0, |rows, group| rows.saturating_add(group.num_rows() as u64))
     }
 
-    /// Returns the `columns` of a range of row groups.
+    /// Returns the `columns` of a range of row groups. Lost nanoseconds are reported to `checks`.
     pub(super) fn batches<'a>(
         &'a self,
         name: &'a str,
         groups: Range<usize>,
         columns: &'a [usize],
         read_mode: ReadMode,
+        checks: &'a FileChecks,
     ) -> Batches<'a> {
-        Box::new(groups.flat_map(move |group| or_error(self.read_group(name, group, columns, read_mode))))
-    }
-
-    /// Returns whether a `column` has INT96 timestamps in these row `groups` whose nanoseconds are dropped.
-    pub(super) fn loses_nanoseconds(&self, name: &str, groups: Range<usize>, column: usize) -> Result<bool> {
-        let is_converted =
-            |other: &&ArrowReaderMetadata| other.schema().field(column) != self.schema().field(column);
-        let Some(metadata) = self.nanosecond_metadata.as_ref().filter(is_converted).cloned() else {
-            return Ok(false);
-        };
-        let exact = ParquetFile {
-            metadata,
-            nanosecond_metadata: None,
-            size: self.size,
-            starts: Vec::new(),
-            budget: None,
-        };
-        let columns = [column];
-        let [truncated, exact] =
-            [self, &exact].map(|file| file.batches(name, groups.clone(), &columns, ReadMode::AllRows));
-        for (truncated, exact) in truncated.zip(exact) {
-            let (truncated, exact) = (truncated?, exact?);
-            // Outside the years 1677 to 2262, both sides wrap around alike.
-            let microseconds = truncated.column(0).as_primitive::<TimestampMicrosecondType>().iter();
-            let nanoseconds = microseconds.map(|time| Some(time?.wrapping_mul(1000)));
-            if nanoseconds.ne(exact.column(0).as_primitive::<TimestampNanosecondType>()) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        let batches =
+            groups.flat_map(move |group| or_error(self.read_group(name, group, columns, read_mode)));
+        Box::new(batches.map(move |batch| {
+            int96::to_microseconds(batch?, (&self.schema, columns), |field| {
+                checks.report_lost_nanoseconds(field)
+            })
+        }))
     }
 
     fn read_group<'a>(
@@ -237,37 +206,6 @@ impl RowGroup<'_> {
         ArrowReaderMetadata::try_new(metadata.metadata().clone(), options)
             .unwrap_or_else(|_| metadata.clone())
     }
-}
-
-/// Returns metadata that decodes INT96 timestamps as microseconds, which is Spark's unit, or `None` if there are none or
-/// Arrow or pandas has recorded the types. Nanoseconds would wrap around outside the years 1677 to 2262.
-fn with_int96_as_microseconds(
-    metadata: &ArrowReaderMetadata,
-) -> parquet::errors::Result<Option<ArrowReaderMetadata>> {
-    let properties = metadata.metadata().file_metadata().key_value_metadata();
-    let has_types = properties
-        .into_iter()
-        .flatten()
-        .any(|property| [ARROW_SCHEMA_META_KEY, "pandas"].contains(&&*property.key));
-    let columns = metadata.parquet_schema().root_schema().get_fields();
-    let is_int96 = |column: &TypePtr| column.is_primitive() && column.get_physical_type() == Type::INT96;
-    if has_types || !columns.iter().any(is_int96) {
-        return Ok(None);
-    }
-    let fields =
-        metadata.schema().fields().iter().zip(columns).map(|(field, column)| match field.data_type() {
-            DataType::Timestamp(_, zone) if is_int96(column) => field
-                .as_ref()
-                .clone()
-                .with_data_type(DataType::Timestamp(TimeUnit::Microsecond, zone.clone())),
-            _ => field.as_ref().clone(),
-        });
-    let schema = Schema::new_with_metadata(fields.collect::<Vec<_>>(), metadata.schema().metadata().clone());
-    ArrowReaderMetadata::try_new(
-        metadata.metadata().clone(),
-        ArrowReaderOptions::new().with_schema(schema.into()),
-    )
-    .map(Some)
 }
 
 /// Estimates the size of the decoded values of `chunk`. Only recent writers record the length of dictionary-encoded text.

@@ -22,7 +22,7 @@ pub(crate) fn parse(path: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the value of the innermost of the parsed `partitions` that has this `key`.
-pub(crate) fn value_of<'a>(partitions: &'a [(String, String)], key: &str) -> Option<&'a str> {
+pub(super) fn value_of<'a>(partitions: &'a [(String, String)], key: &str) -> Option<&'a str> {
     partitions.iter().rfind(|(other, _)| other == key).map(|(_, value)| value.as_str())
 }
 

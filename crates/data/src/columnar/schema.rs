@@ -118,7 +118,7 @@ impl Field {
 }
 
 /// Returns the type of a scalar column. Under the `legacy_rules`, periods are plain numbers.
-fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
+pub(super) fn column_type(stored: &ArrowField, legacy_rules: bool) -> Option<Type> {
     if polars::has_wide_integers(stored) {
         return None;
     }

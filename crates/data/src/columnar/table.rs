@@ -103,8 +103,6 @@ struct Decoder<'a> {
     /// The last dictionary of each field.
     dictionaries: Vec<Option<(ArrayRef, Rc<Values>)>>,
     checks_lengths: bool,
-    /// The indices of the stored `fields` that are also directory keys, each with the directory's value.
-    stored_keys: Vec<(usize, String)>,
 }
 
 impl<'a> Table<'a> {
@@ -160,8 +158,8 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the warnings about the values that [`Table::read`] has found in the files. All ranks must call this.
-    pub(crate) fn into_warnings(self) -> Result<Vec<String>> {
-        Ok(self.group.all_reduce(self.warnings.into_inner(), FileWarnings::append)?.into_messages())
+    pub(crate) fn into_warnings(self) -> Result<FileWarnings> {
+        self.group.all_reduce(self.warnings.into_inner(), FileWarnings::append)
     }
 
     /// Rejects a later file that adds a column for whose name `is_optional_role` holds, such as the weights. The first file
@@ -285,12 +283,6 @@ impl<'a> Table<'a> {
                 let decoded = catch_panic(|| decoder.decode(&batch.slice(offset, rows)));
                 let decoded = decoded.map_err(|error| add_location(&location(first_row), error))?;
                 let decoded = decoded.map_err(|error| Error::Data(describe(error)))?;
-                for (index, directory) in &decoder.stored_keys {
-                    if let Column::Scalars(values) = &decoded.columns[*index] {
-                        let key = (decoder.fields[*index].0.name.as_str(), directory.as_str());
-                        self.warnings.borrow_mut().check_directory(range.name, key, values, rows);
-                    }
-                }
                 match visit(&decoded) {
                     Ok(ControlFlow::Continue(())) => first_row += rows,
                     outcome => return Ok(outcome.map_err(describe)),
@@ -298,8 +290,8 @@ impl<'a> Table<'a> {
                 self.group.report_progress();
             }
         }
-        for position in projection.iter().filter(|_| read_mode == ReadMode::AllRows) {
-            self.warnings.borrow_mut().check_nanoseconds(&file, &range.bytes, *position)?;
+        if read_mode == ReadMode::AllRows {
+            self.warnings.borrow_mut().append(file.take_warnings());
         }
         Ok(Ok(ControlFlow::Continue(())))
     }
@@ -328,20 +320,13 @@ impl<'a> Table<'a> {
         }
         let (columns, directories): (HashMap<Key, usize>, _) =
             (keys.into_iter().collect(), partitions::parse(path));
-        let (mut fields, mut projection, mut stored_keys) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut fields, mut projection) = (Vec::new(), Vec::new());
         for field in positions.iter().map(|position| &self.fields[*position]) {
             let name = &field.key.0;
             let directory = partitions::value_of(&directories, name);
             let source =
                 match (columns.get(&field.key), directory.filter(|_| field.kind == FieldKind::Directory)) {
                     (Some(column), _) => {
-                        // Writers spell durations and periods in too many ways to compare them.
-                        if read_mode == ReadMode::AllRows
-                            && field.name == *name
-                            && field.time_unit().is_none()
-                        {
-                            stored_keys.extend(directory.map(|value| (fields.len(), value.into())));
-                        }
                         let stored = file.schema().field(*column);
                         if field.accepts(stored, self.legacy_rules) {
                             projection.push(*column);
@@ -368,7 +353,6 @@ impl<'a> Table<'a> {
             fields,
             projection,
             checks_lengths: read_mode == ReadMode::AllRows,
-            stored_keys,
         }))
     }
 }

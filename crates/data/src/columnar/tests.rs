@@ -600,7 +600,7 @@ fn user_ids_may_be_directory_keys() {
             std::fs::create_dir_all(directory.path(&format!("users/{key}={id}"))).unwrap();
             directory.write(&format!("users/{key}={id}/part.parquet"), &part);
         }
-        crate::read_ids(&directory.path("users"), &training, false)
+        crate::read_ids(&directory.path("users"), &training, false).map(|(ids, _)| ids)
     };
     assert_eq!(read_ids("user", "segment").unwrap(), ["1", "2"]);
     assert_eq!(read_ids("day", "customer_id").unwrap(), ["51", "52"]);
@@ -618,4 +618,57 @@ fn durations_and_plain_numbers_are_not_mixed() {
         read_with_notes(&directory.path(""), &one_block(), None),
         &["has type Int64, but durations"],
     );
+}
+
+/// Returns a Parquet file whose column `user` has these Julian days and nanoseconds as INT96, followed by a null.
+fn int96_file(times: &[(u32, u64)], has_dictionary: bool) -> Vec<u8> {
+    use parquet::data_type::{Int32Type, Int96, Int96Type};
+    let schema = "message rows { optional int96 user; required int32 label; }";
+    let schema = parquet::schema::parser::parse_message_type(schema).unwrap();
+    let properties = WriterProperties::builder().set_dictionary_enabled(has_dictionary).build();
+    let mut writer =
+        parquet::file::writer::SerializedFileWriter::new(Vec::new(), schema.into(), properties.into())
+            .unwrap();
+    let values = Vec::from_iter(
+        times.iter().map(|&(day, time)| Int96::from(vec![time as u32, (time >> 32) as u32, day])),
+    );
+    let levels = Vec::from_iter(times.iter().map(|_| 1).chain([0]));
+    let mut group = writer.next_row_group().unwrap();
+    let mut users = group.next_column().unwrap().unwrap();
+    users.typed::<Int96Type>().write_batch(&values, Some(&levels), None).unwrap();
+    users.close().unwrap();
+    let mut labels = group.next_column().unwrap().unwrap();
+    labels
+        .typed::<Int32Type>()
+        .write_batch(&Vec::from_iter(levels.into_iter().map(i32::from)), None, None)
+        .unwrap();
+    labels.close().unwrap();
+    group.close().unwrap();
+    writer.into_inner().unwrap()
+}
+
+#[test]
+fn every_reader_reports_the_lost_nanoseconds_of_int96_once() {
+    let ratings = ReadOptions { kind: Some(Kind::Ratings), ..one_block() };
+    let training = crate::testing::read_csv(Reader::new(&ratings), "user,item,rating\n1,2,3\n2,3,4\n").schema;
+    let options = ReadOptions { categorical: vec!["user".into()], missing: Missing::Mean, ..one_block() };
+    let count = |warnings: &[String]| warnings.iter().filter(|text| text.contains("as INT96")).count();
+    for (nanoseconds, has_dictionary) in [(0, false), (0, true), (1, false), (999, true)] {
+        let (directory, expected) = (TestDir::new(), usize::from(nanoseconds > 0));
+        let times = [(5_373_484, 86_399_999_999_000), (1_721_426, 1000 + nanoseconds)];
+        directory.write("rows", &int96_file(&times, has_dictionary));
+        let source = directory.path("rows");
+        let (ids, warnings) = crate::read_ids(&source, &training, false).unwrap();
+        assert_eq!(ids, ["9999-12-31 23:59:59.999999", "0001-01-01 00:00:00.000001"]);
+        assert_eq!(count(&warnings), expected);
+        let columns = || crate::IdColumns::new(&["user".into()], None).unwrap();
+        assert_eq!(count(&columns().finish(&source, 3, &[]).unwrap().warnings), expected);
+        // A small budget makes the decoder spill the columns.
+        for budget in [None, Some(20_000)] {
+            let columns = columns();
+            let reader = Reader::new(&options).with_id_columns(Some(&columns)).with_memory_budget(budget);
+            assert_eq!(count(&reader.read(&source).unwrap().notes.warnings()), expected);
+            assert_eq!(columns.finish(&source, 3, &[]).unwrap().warnings, [""; 0]);
+        }
+    }
 }

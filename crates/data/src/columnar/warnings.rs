@@ -1,39 +1,71 @@
 //! Warnings about the values that single files of a dataset store.
 
-use super::file::BatchFile;
 use super::partitions;
+use super::schema::{Type, column_type};
 use super::values::Scalars;
 use crate::messages::excerpt;
-use dunlin_error::Result;
+use arrow_array::Array;
+use arrow_schema::Field;
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Range;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Problem {
     ContradictsDirectory,
     LosesNanoseconds,
 }
 
 /// The warning about the first file with each problem in each column.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FileWarnings(BTreeMap<(String, Problem), String>);
 
 impl FileWarnings {
-    /// Compares the first `rows` `values` of the column `name` with the value of a `key=value` `directory` of `file`.
-    pub(crate) fn check_directory(
-        &mut self,
-        file: &str,
-        (name, directory): (&str, &str),
-        values: &Scalars,
-        rows: usize,
-    ) {
+    /// Adds the warnings about `later` files.
+    pub(crate) fn append(&mut self, mut later: FileWarnings) {
+        later.0.append(&mut self.0);
+        *self = later;
+    }
+
+    /// Removes the warnings about problems that have been `reported` for the same column.
+    pub(crate) fn remove(&mut self, reported: &FileWarnings) {
+        self.0.retain(|key, _| !reported.0.contains_key(key));
+    }
+
+    pub(crate) fn into_messages(self) -> Vec<String> {
+        self.0.into_values().collect()
+    }
+}
+
+/// The checks of the batches that are read from one file.
+pub(super) struct FileChecks<'a> {
+    file: &'a str,
+    /// The `key=value` directories in the file's path.
+    directories: Vec<(String, String)>,
+    warnings: RefCell<FileWarnings>,
+}
+
+impl<'a> FileChecks<'a> {
+    pub(super) fn new(file: &'a str) -> FileChecks<'a> {
+        FileChecks { file, directories: partitions::parse(file), warnings: RefCell::default() }
+    }
+
+    /// Compares the values of a column with the directory that has its name as the key, if there is one.
+    pub(super) fn check_directory(&self, field: &Field, array: &dyn Array) {
+        let (file, name) = (self.file, field.name());
+        let Some(directory) = partitions::value_of(&self.directories, name) else { return };
+        // Writers spell durations and periods in too many ways to compare them.
+        if matches!(column_type(field, false), None | Some(Type::Time(_))) {
+            return;
+        }
+        // Damaged values are an error for the reader that uses them.
+        let Ok(Some(values)) = Scalars::decode_if_scalar(array) else { return };
         let mut confirmed = None;
-        let other = (0..rows)
+        let other = (0..array.len())
             .map(|row| values.get(row))
             .find(|cell| confirmed.replace(*cell) != Some(*cell) && !partitions::denotes(directory, *cell));
         let Some(other) = other else { return };
-        self.0.entry((name.into(), Problem::ContradictsDirectory)).or_insert_with(|| {
+        self.report(field, Problem::ContradictsDirectory, || {
             format!(
                 "{file} stores {:?} in column {name:?}, but its directory has the value {directory:?}; the stored values are \
                  used, so remove the column from the files if the directories are right",
@@ -42,33 +74,22 @@ impl FileWarnings {
         });
     }
 
-    /// Checks whether the column at `position` loses nanoseconds in the batches of `file` that start in `bytes`.
-    pub(crate) fn check_nanoseconds(
-        &mut self,
-        file: &BatchFile,
-        bytes: &Range<u64>,
-        position: usize,
-    ) -> Result<()> {
-        if file.loses_nanoseconds(bytes, position)? {
-            let name = file.schema().field(position).name();
-            self.0.entry((name.clone(), Problem::LosesNanoseconds)).or_insert_with(|| {
-                format!(
-                    "{} stores column {name:?} as INT96 timestamps, which are read without their nanoseconds, so distinct \
-                     times may become equal; write them as INT64 timestamps or as text",
-                    file.name
-                )
-            });
-        }
-        Ok(())
+    pub(super) fn report_lost_nanoseconds(&self, field: &Field) {
+        self.report(field, Problem::LosesNanoseconds, || {
+            format!(
+                "{} stores column {:?} as INT96 timestamps, which are read without their nanoseconds, so distinct times may \
+                 become equal; write them as INT64 timestamps or as text",
+                self.file,
+                field.name()
+            )
+        });
     }
 
-    /// Adds the warnings about `later` files.
-    pub(super) fn append(&mut self, mut later: FileWarnings) {
-        later.0.append(&mut self.0);
-        *self = later;
+    fn report(&self, field: &Field, problem: Problem, message: impl FnOnce() -> String) {
+        self.warnings.borrow_mut().0.entry((field.name().clone(), problem)).or_insert_with(message);
     }
 
-    pub(crate) fn into_messages(self) -> Vec<String> {
-        self.0.into_values().collect()
+    pub(super) fn take_warnings(&self) -> FileWarnings {
+        self.warnings.take()
     }
 }
