@@ -124,6 +124,17 @@ impl Summary {
     }
 }
 
+/// Returns a warning if double precision may have changed 64-bit integers from `min` to `max` noticeably. `subject` starts it.
+pub(crate) fn rounded_integers_warning(subject: &str, min: f64, max: f64) -> Option<String> {
+    let error = Summary { min, max, ..Summary::EMPTY }.integer_error();
+    (error > WARNING_THRESHOLD * (max - min)).then(|| {
+        format!(
+            "{subject} has values from {min:.0} to {max:.0} in double precision, which changes integers of this size by up to \
+             {error}; if such differences matter, subtract {min:.0} from it in integer arithmetic"
+        )
+    })
+}
+
 /// Returns the band of adjacent `bins` that has the most values.
 fn fullest_band(bins: &[Summary]) -> Option<Summary> {
     let bands = (0..bins.len()).flat_map(|first| {
@@ -490,15 +501,8 @@ impl PrecisionCheck {
                 integers.push((index as usize, band));
             }
         }
-        for (index, values) in integers {
-            let (Summary { min, max, .. }, error) = (values, values.integer_error());
-            if error > WARNING_THRESHOLD * (max - min) {
-                problems.push(format!(
-                    "column {:?} has values from {min:.0} to {max:.0} in double precision, which changes integers of this \
-                     size by up to {error}; if such differences matter, subtract {min:.0} from it in integer arithmetic",
-                    name(index)
-                ));
-            }
+        for (index, Summary { min, max, .. }) in integers {
+            problems.extend(rounded_integers_warning(&format!("column {:?}", name(index)), min, max));
         }
         problems
     }

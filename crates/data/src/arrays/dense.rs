@@ -70,6 +70,7 @@ impl Reader<'_> {
             }
         };
         let (mut origins, mut notes) = (origins(values, columns, options, training_data), Notes::default());
+        notes.add_remarks(row_labels.warning.clone());
         if training_data.is_none() && !self.legacy_rules {
             let mut precision = check_precision(values, columns, &origins);
             if precision.move_origins(&mut origins, options) {

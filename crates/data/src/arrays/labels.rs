@@ -64,6 +64,8 @@ pub(super) struct RowLabels {
     pub(super) target_stats: ValueStats,
     /// The offset that was subtracted from the targets.
     pub(super) target_origin: f64,
+    /// A warning about the precision of the targets.
+    pub(super) warning: Option<String>,
 }
 
 impl RowLabels {
@@ -97,6 +99,7 @@ impl RowLabels {
             labels: Vec::new(),
             target_stats: ValueStats::default(),
             target_origin: 0.0,
+            warning: None,
         };
         match labels {
             Labels::None
@@ -151,8 +154,8 @@ impl RowLabels {
                 targets[row]
             )));
         }
-        let (target_origin, targets) = shift_targets(&self.select(targets), options, training_data);
-        Ok(RowLabels { target_stats: ValueStats::of(&targets), targets, target_origin, ..self })
+        let (target_origin, targets, warning) = shift_targets(&self.select(targets), options, training_data);
+        Ok(RowLabels { target_stats: ValueStats::of(&targets), targets, target_origin, warning, ..self })
     }
 
     /// Returns the original indices of the remaining rows, or `None` if no row was dropped.

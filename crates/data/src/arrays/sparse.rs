@@ -184,6 +184,7 @@ impl Reader<'_> {
             }
         };
         let mut notes = Notes::default();
+        notes.add_remarks(row_labels.warning.clone());
         let origins = match training_data {
             Some(training_data) => training_data.names.origins.clone(),
             None if self.legacy_rules => Vec::new(),

@@ -231,3 +231,36 @@ fn weights_are_stored_and_zero_weight_rows_are_dropped() {
         assert!(actual.contains(part), "{actual:?} lacks {part:?}");
     }
 }
+
+#[test]
+fn integer_targets_that_double_precision_rounds_give_a_warning() {
+    const START: i64 = 1_700_000_000_123_456_789;
+    let mut options = options(Kind::Labelled);
+    options.shift_targets();
+    let reader = crate::Reader::new(&options);
+    for (start, step, expected) in
+        [(START, 1, 1), (-START, 1000, 1), (START, 1 << 20, 0), (START / 1000, 1, 0)]
+    {
+        let targets = [0, 1, 2].map(|row| start + row * step);
+        let (labels, values) = (Labels::Classes(&targets).into(), [1.0, 2.0, 3.0]);
+        let matrix = Csr::new(&[0, 1, 2, 3], &[0; 3], &values, 1).unwrap();
+        let text = |line: fn(i64) -> String| targets.map(line).concat();
+        let directory = crate::testing::TestDir::with_files(&[
+            ("rows.csv", &format!("x,target\n{}", text(|target| format!("1,{target}\n")))),
+            ("rows.svm", &text(|target| format!("{target} 1:1\n"))),
+        ]);
+        let from_files =
+            ["rows.csv", "rows.svm"].map(|name| reader.read(&directory.path(name)).unwrap().notes);
+        let from_arrays = [reader.read_dense(&values, 1, labels), reader.read_csr(matrix, labels)]
+            .map(|read| read.unwrap().1);
+        for warnings in from_files.iter().chain(&from_arrays).map(crate::Notes::warnings) {
+            let is_about_integers =
+                |text: &&String| text.starts_with("the target has") && text.contains("up to 128;");
+            assert_eq!(
+                warnings.iter().filter(is_about_integers).count(),
+                expected,
+                "{targets:?}: {warnings:?}"
+            );
+        }
+    }
+}

@@ -148,7 +148,7 @@ pub(crate) fn finish_splits(
         return Ok((Data { shape, names, blocks }, notes));
     }
     let shape = Shape { entries, mean_square: squares / totals.rows as f64, ..shape };
-    notes.add_remarks(remarks(&shape, totals.width, options));
+    notes.add_remarks(remarks(&shape, &totals, options));
     Ok((Data { shape, names, blocks }, notes))
 }
 
@@ -201,21 +201,22 @@ fn validate(
     Err(Error::Data(format!("{source}: {problem}")))
 }
 
-/// Returns warnings about surprising properties of training data. `original_width` is the number of columns
-/// before unused ones were removed.
-fn remarks(shape: &Shape, original_width: usize, options: &ReadOptions) -> Vec<String> {
+/// Returns warnings about surprising properties of training data. The width in `totals` includes unused
+/// columns that were removed.
+fn remarks(shape: &Shape, totals: &Totals, options: &ReadOptions) -> Vec<String> {
     let (mut remarks, classes) = (Vec::new(), shape.classes.len());
     if options.needs_class_labels() && classes >= 50 && 2 * classes > shape.rows {
         remarks.push("most rows have a unique label; if the label is a number to predict, use lasso".into());
     }
-    if shape.columns < original_width {
+    if shape.columns < totals.width {
         remarks.push(format!(
             "{} of {} columns are unused and were removed",
-            with_separators((original_width - shape.columns) as u64),
-            with_separators(original_width as u64)
+            with_separators((totals.width - shape.columns) as u64),
+            with_separators(totals.width as u64)
         ));
     }
-    remarks.extend(target_precision_warning(shape.min_target, shape.max_target));
+    let rounded_integers = totals.targets.and_then(TargetRange::rounded_integers_warning);
+    remarks.extend(rounded_integers.or_else(|| target_precision_warning(shape.min_target, shape.max_target)));
     remarks
 }
 

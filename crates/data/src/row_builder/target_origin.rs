@@ -5,6 +5,7 @@
 //! to the middle of their range, targets are accurate to 2⁻²⁵ of that range. The model trains on the
 //! differences, and prediction adds the origin back.
 
+use crate::precision::rounded_integers_warning;
 use crate::{Data, Names, ReadOptions, Shape};
 use serde::{Deserialize, Serialize};
 
@@ -46,15 +47,17 @@ impl Names {
     }
 }
 
-/// Returns the origin and the single-precision targets relative to it. Test data use the origin of
-/// `training_data`.
+/// Returns the origin, the single-precision targets relative to it, and any warning about their precision. Test data use
+/// the origin of `training_data`.
 pub(crate) fn shift_targets(
     targets: &[f64],
     options: &ReadOptions,
     training_data: Option<&Data>,
-) -> (f64, Vec<f32>) {
-    let origin = choose(TargetRange::of(targets), options, training_data);
-    (origin, subtract(targets, origin))
+) -> (f64, Vec<f32>, Option<String>) {
+    let range = TargetRange::of(targets);
+    let origin = choose(range, options, training_data);
+    let warning = range.filter(|_| training_data.is_none()).and_then(TargetRange::rounded_integers_warning);
+    (origin, subtract(targets, origin), warning)
 }
 
 /// The minimum and maximum of a non-empty set of targets.
@@ -71,6 +74,11 @@ impl TargetRange {
 
     pub(super) fn union(self, other: TargetRange) -> TargetRange {
         TargetRange { min: self.min.min(other.min), max: self.max.max(other.max) }
+    }
+
+    /// Returns a warning if the targets may be integers that were rounded before their origin could be subtracted.
+    pub(super) fn rounded_integers_warning(self) -> Option<String> {
+        rounded_integers_warning("the target", self.min, self.max)
     }
 }
 
