@@ -11,6 +11,7 @@ use super::collective::Group;
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
@@ -120,8 +121,14 @@ impl Summary {
     /// Returns the most by which the conversion to double precision has changed the values, if they were 64-bit integers.
     fn integer_error(&self) -> f64 {
         let magnitude = self.min.abs().max(self.max.abs());
-        if WIDE_INTEGERS.contains(&magnitude) { (magnitude.next_up() - magnitude) / 2.0 } else { 0.0 }
+        if is_wide_integer(magnitude) { (magnitude.next_up() - magnitude) / 2.0 } else { 0.0 }
     }
+}
+
+/// Returns whether several 64-bit integers may round to `value`.
+#[inline(always)]
+pub(crate) fn is_wide_integer(value: f64) -> bool {
+    WIDE_INTEGERS.contains(&value.abs())
 }
 
 /// Returns a warning if double precision may have changed 64-bit integers from `min` to `max` noticeably. `subject` starts it.
@@ -300,13 +307,15 @@ pub(crate) struct PrecisionCheck {
     origins: Vec<(u32, f64)>,
     /// The columns whose origins are among the [`WIDE_INTEGERS`], each with its origin and the values near it.
     wide_columns: Vec<(u32, f64, Summary)>,
+    /// The text of each column's [`WIDE_INTEGERS`], or `None` if they differ. Arrays have no such text.
+    wide_texts: BTreeMap<u32, Option<Vec<u8>>>,
 }
 
 impl PrecisionCheck {
     /// Creates a check for rows from which these `origins` have been subtracted.
     pub(crate) fn new(origins: &[f64]) -> PrecisionCheck {
         let SparseOrigins(origins) = SparseOrigins::new(origins, usize::MAX);
-        let wide_origins = origins.iter().filter(|(_, origin)| WIDE_INTEGERS.contains(&origin.abs()));
+        let wide_origins = origins.iter().filter(|(_, origin)| is_wide_integer(*origin));
         let wide_columns = wide_origins.map(|&(column, origin)| (column, origin, Summary::EMPTY)).collect();
         PrecisionCheck { origins, wide_columns, ..PrecisionCheck::default() }
     }
@@ -361,6 +370,18 @@ impl PrecisionCheck {
         }
     }
 
+    /// Records the `text` of a value for which [`is_wide_integer`] holds. Only that tells a constant column from one whose
+    /// variation was rounded away. Returns whether the column may still be constant.
+    #[cold]
+    pub(crate) fn add_wide_text(&mut self, column: u32, text: &[u8]) -> bool {
+        if column as usize >= MAX_COLUMNS {
+            return false;
+        }
+        let first = self.wide_texts.entry(column).or_insert_with(|| Some(text.into()));
+        first.take_if(|first| first != text);
+        first.is_some()
+    }
+
     fn band(&self, column: u32) -> Option<Summary> {
         self.bands.binary_search_by_key(&column, |band| band.0).ok().map(|position| self.bands[position].1)
     }
@@ -390,6 +411,12 @@ impl PrecisionCheck {
                 other.band(*column).inspect(|theirs| *band = band.union(*theirs)).is_some() && band.is_band()
             });
             self.histograms.merge(other.histograms);
+            for (column, theirs) in other.wide_texts {
+                self.wide_texts
+                    .entry(column)
+                    .and_modify(|text| *text = text.take().filter(|text| Some(text) == theirs.as_ref()))
+                    .or_insert(theirs);
+            }
             for ((.., values), (.., theirs)) in self.wide_columns.iter_mut().zip(other.wide_columns) {
                 *values = values.union(theirs);
             }
@@ -502,7 +529,10 @@ impl PrecisionCheck {
             }
         }
         for (index, Summary { min, max, .. }) in integers {
-            problems.extend(rounded_integers_warning(&format!("column {:?}", name(index)), min, max));
+            let is_constant = min == max && self.wide_texts.get(&(index as u32)).is_some_and(Option::is_some);
+            if !is_constant {
+                problems.extend(rounded_integers_warning(&format!("column {:?}", name(index)), min, max));
+            }
         }
         problems
     }
@@ -710,6 +740,21 @@ mod tests {
         }
         assert!(is_reported(warning(0.0, |row| -START - row)));
         assert_eq!(warning((START / 1000) as f64, |row| START / 1000 + row), None);
+    }
+
+    #[test]
+    fn a_wide_integer_gives_no_warning_only_if_it_is_constant_in_all_splits() {
+        for (last, expected) in [("1700000000123456789", false), ("1700000000123456790", true)] {
+            let checks = ["1700000000123456789", last].map(|text| {
+                let (mut check, value) = (PrecisionCheck::default(), text.parse::<f64>().unwrap());
+                check.add_wide_text(0, text.as_bytes());
+                (0..10).for_each(|_| check.add_dense(&[value]));
+                check
+            });
+            let check = PrecisionCheck::merge_all(checks, Group::single()).unwrap();
+            let warning = check.finish("rows", &ReadOptions::default(), |column| column.to_string()).unwrap();
+            assert_eq!(warning.is_some(), expected, "{last}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::parse::{
     ParseResult, bad_label, bad_number, is_blank, parse_digits, parse_float, parse_label, parse_real,
     skip_blanks, token_end,
 };
-use super::precision::{PrecisionCheck, SparseOrigins};
+use super::precision::{PrecisionCheck, SparseOrigins, is_wide_integer};
 use super::reader::Reader;
 use super::row_builder::{LabelIndex, MAX_COLUMN_INDEX, RowBuilder, finish_splits};
 use super::splits::{Boundary, Splits};
@@ -83,6 +83,7 @@ fn parse(
     let (mut precision, mut entries) = (PrecisionCheck::new(origins), Vec::new());
     let origins = SparseOrigins::new(origins, training_data.map_or(usize::MAX, |data| data.shape.columns));
     let first_index = u64::from(!options.zero_based);
+    let checks_precision = training_data.is_none() && !reader.legacy_rules;
     input.concatenate_files(None);
     input.for_each_line(|line| {
         report_progress();
@@ -92,8 +93,16 @@ fn parse(
         else {
             return Ok(());
         };
+        if checks_precision && entries.iter().any(|(_, value)| is_wide_integer(*value)) {
+            let pairs = line.rsplit(|byte| is_blank(*byte)).filter(|pair| !pair.is_empty());
+            for ((column, _), pair) in
+                entries.iter().rev().zip(pairs).filter(|((_, value), _)| is_wide_integer(*value))
+            {
+                precision.add_wide_text(*column, pair);
+            }
+        }
         origins.subtract(&mut entries);
-        if training_data.is_none() && !reader.legacy_rules {
+        if checks_precision {
             precision.add_sparse(&entries);
         }
         entries.drain(..).for_each(|(column, value)| rows.add_entry(column, value as f32));

@@ -672,3 +672,30 @@ fn every_reader_reports_the_lost_nanoseconds_of_int96_once() {
         }
     }
 }
+
+#[test]
+fn a_constant_above_double_precision_gives_no_warning_unlike_rounded_variation() {
+    const START: i64 = 1_700_000_000_123_456_789;
+    for (last, from_origins) in [(START, false), (START, true), (START + 1, false), (START + 1, true)] {
+        let values = Vec::from_iter(std::iter::repeat_n(START, 299).chain([last]));
+        let labels = Vec::from_iter((0..300).map(|row| row % 2));
+        let text =
+            |line: fn((&i64, &i64)) -> String| -> String { values.iter().zip(&labels).map(line).collect() };
+        let directory = TestDir::with_files(&[
+            ("plain.csv", &format!("order,label\n{}", text(|(value, label)| format!("{value},{label}\n")))),
+            ("quoted.csv", &format!("x,label\n{}", text(|(value, label)| format!("\"{value}\",{label}\n")))),
+            ("rows.svm", &text(|(value, label)| format!("{label} 1:{value} 2:{label} \n"))),
+        ]);
+        directory
+            .write("rows", &encode(vec![("x", integers(&values)), ("label", integers(&labels))], 3, 100));
+        let options = ReadOptions { from_origins, ..one_block() };
+        for name in ["plain.csv", "quoted.csv", "rows.svm", "rows"] {
+            let warnings = read_with_notes(&directory.path(name), &options, None).unwrap().1.warnings();
+            let is_expected = warnings.iter().all(|text| text.contains("changes integers of this size"));
+            assert!(
+                is_expected && warnings.len() == usize::from(last != START),
+                "{name}, {last}: {warnings:?}"
+            );
+        }
+    }
+}

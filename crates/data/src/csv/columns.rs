@@ -526,7 +526,10 @@ impl<'a> Columns<'a> {
                     plan.names.columns.push(column_name.clone());
                     plan.numeric_count += 1;
                     self.choose_unit(plan, position, profile);
-                    if self.is_row_counter(position) || self.is_numeric_id(position) {
+                    // A constant above 2⁵³ passes for a counter, because adding 1 does not change it.
+                    if (self.is_row_counter(position) || self.is_numeric_id(position))
+                        && self.is_unique(position)
+                    {
                         let kind = if self.is_row_counter(position) {
                             "counts the rows"
                         } else {

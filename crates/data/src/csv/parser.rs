@@ -11,7 +11,7 @@ use super::parse_stats::{Ending, ParseStats, TOTAL_ROW_LABELS};
 use crate::bag_of_words::{TextSchema, WordCounter};
 use crate::messages::{count_with_noun, excerpt};
 use crate::parse::{NO_POINT, ParseResult, bad_number, field_end, is_blank, parse_float_until};
-use crate::precision::PrecisionCheck;
+use crate::precision::{PrecisionCheck, is_wide_integer};
 use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
 use crate::{Missing, UNKNOWN};
@@ -314,6 +314,9 @@ impl<'a> RowParser<'a> {
                 (FastColumn::Number(column), Some((value, end)))
                     if ends(end) && (value as f32).is_finite() =>
                 {
+                    if is_wide_integer(value) {
+                        self.record_wide_text(column, &line[offset..end]);
+                    }
                     self.values[column as usize] = self.subtract_origin(column as usize, value);
                     offset = end + 1;
                 }
@@ -365,6 +368,11 @@ impl<'a> RowParser<'a> {
             count += 1;
         }
         self.end_row(count)
+    }
+
+    /// Calls [`PrecisionCheck::add_wide_text`] if the precision is checked.
+    fn record_wide_text(&mut self, column: u32, text: &[u8]) -> bool {
+        self.precision.as_mut().is_some_and(|precision| precision.add_wide_text(column, text))
     }
 
     /// Subtracts the origin of feature `column` from `value`.
@@ -530,6 +538,9 @@ impl RowParser<'_> {
 
     fn parse_feature(&mut self, position: usize, column: usize, field: &str) -> ParseResult<()> {
         let value = self.parse_number(position, field)?;
+        if value.is_some_and(is_wide_integer) {
+            self.record_wide_text(column as u32, field.as_bytes());
+        }
         let column_name = &self.plan.column_names[position];
         self.values[column] = match (value, self.missing, self.reader.training_data) {
             (Some(value), ..) => self.subtract_origin(column, value),

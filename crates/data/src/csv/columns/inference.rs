@@ -37,7 +37,7 @@ impl Columns<'_> {
         2 * present().filter(|value| test(value)).count() > present().count()
     }
 
-    fn is_unique(&self, position: usize) -> bool {
+    pub(super) fn is_unique(&self, position: usize) -> bool {
         let mut seen = HashSet::new();
         self.rows.len() >= MIN_IDENTIFIER_ROWS && self.values(position).all(|value| seen.insert(value))
     }

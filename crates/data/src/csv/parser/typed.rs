@@ -12,6 +12,7 @@ use crate::csv::layout::Layout;
 use crate::dictionary::with_upcoming;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
+use crate::precision::is_wide_integer;
 use dunlin_math::isa::vectorize;
 use dunlin_os::memory::prefetch_at;
 use dunlin_text::is_missing;
@@ -270,12 +271,39 @@ impl<'a> BatchParser<'a> {
             Role::Label => PreparedColumn::Target(self.numbers(column, position, 0.0)),
             Role::Number(feature) => {
                 let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
-                PreparedColumn::Feature(feature as usize, self.numbers(column, position, origin))
+                let numbers = self.numbers(column, position, origin);
+                self.record_wide_texts(
+                    feature,
+                    column,
+                    numbers.iter().map(|number| is_wide_integer(number + origin)),
+                );
+                PreparedColumn::Feature(feature as usize, numbers)
             }
             _ => PreparedColumn::Weight(column.to_numbers(|cell| match cell.number() {
                 weight if weight >= 0.0 && (weight as f32).is_finite() => weight,
                 _ => f64::NAN,
             })),
+        }
+    }
+
+    /// Passes the values of `column` that `are_wide` integers to the precision check.
+    fn record_wide_texts(
+        &mut self,
+        feature: u32,
+        column: &Scalars,
+        are_wide: impl Iterator<Item = bool> + Clone,
+    ) {
+        // Unlike `any`, this is vectorized.
+        if !are_wide.clone().fold(false, |any, is_wide| any | is_wide) {
+            return;
+        }
+        let mut previous = None;
+        for cell in are_wide.enumerate().filter(|(_, is_wide)| *is_wide).map(|(row, _)| column.get(row)) {
+            if previous.replace(cell) != Some(cell)
+                && !self.parser.record_wide_text(feature, cell.text(&mut self.buffer).as_bytes())
+            {
+                return;
+            }
         }
     }
 
