@@ -699,3 +699,22 @@ fn a_constant_above_double_precision_gives_no_warning_unlike_rounded_variation()
         }
     }
 }
+
+#[test]
+fn a_binary_key_is_compared_with_the_bytes_of_its_directory() {
+    let options = ReadOptions { categorical: vec!["k".into()], ..one_block() };
+    let cases: [(&str, &[u8], bool); 5] = [
+        ("%00%01", b"\0\x01", true),
+        ("%20x", b" x", true),
+        ("\\x41", b"\\x41", true),
+        ("%5Cx00", b"\0", true),
+        ("%00%02", b"\0\x01", false),
+    ];
+    for (name, key, agrees) in cases {
+        let directory = TestDir::new();
+        let keys: ArrayRef = Arc::new(BinaryViewArray::from(vec![key; 2]));
+        write_part(&directory, &format!("k={name}/a"), vec![("k", keys), ("label", integers(&[0, 1]))]);
+        let warnings = read_with_notes(&directory.path(""), &options, None).unwrap().1.warnings().concat();
+        assert_eq!(!warnings.contains("its directory"), agrees, "{name}: {warnings}");
+    }
+}

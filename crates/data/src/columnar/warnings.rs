@@ -2,10 +2,11 @@
 
 use super::partitions;
 use super::schema::{Type, column_type};
-use super::values::Scalars;
+use super::values::{Cell, Scalars};
+use crate::binary_text;
 use crate::messages::excerpt;
 use arrow_array::Array;
-use arrow_schema::Field;
+use arrow_schema::{DataType, Field};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -60,10 +61,16 @@ impl<'a> FileChecks<'a> {
         }
         // Damaged values are an error for the reader that uses them.
         let Ok(Some(values)) = Scalars::decode_if_scalar(array) else { return };
+        // Polars names the directory after the bytes of a binary key, and not after their escaped text.
+        let mut escaped = String::new();
+        if is_binary(array.data_type()) {
+            binary_text::push(&mut escaped, directory.as_bytes());
+        }
+        let agrees = |cell| partitions::denotes(directory, cell) || cell == Cell::Text(&escaped);
         let mut confirmed = None;
         let other = (0..array.len())
             .map(|row| values.get(row))
-            .find(|cell| confirmed.replace(*cell) != Some(*cell) && !partitions::denotes(directory, *cell));
+            .find(|cell| confirmed.replace(*cell) != Some(*cell) && !agrees(*cell));
         let Some(other) = other else { return };
         self.report(field, Problem::ContradictsDirectory, || {
             format!(
@@ -91,5 +98,12 @@ impl<'a> FileChecks<'a> {
 
     pub(super) fn take_warnings(&self) -> FileWarnings {
         self.warnings.take()
+    }
+}
+
+fn is_binary(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::Dictionary(_, values) => is_binary(values),
+        other => other.is_binary(),
     }
 }
