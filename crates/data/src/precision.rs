@@ -3,7 +3,8 @@
 //!
 //! If the model allows it, such a column gets an *origin*: an offset that is subtracted from its values
 //! before they are rounded. There is a warning instead if an origin cannot help: if it would spoil many other values of
-//! the column, or if the values are 64-bit integers that even an `f64` rounds.
+//! the column, or if the values are 64-bit integers that even an `f64` rounds. Another warning reports placeholders that dwarf the
+//! variation that an origin has preserved.
 //!
 //! The result does not depend on how the rows are ordered or split.
 
@@ -40,6 +41,16 @@ const MIN_MINOR_BAND_VALUES: u64 = 8;
 const MAX_CODE_RANGE: f64 = 10.0;
 /// The magnitudes of the 64-bit integers that double precision may round, such as Unix times in nanoseconds.
 const WIDE_INTEGERS: Range<f64> = (1u64 << f64::MANTISSA_DIGITS) as f64..u64::MAX as f64;
+
+/// The fraction of an origin within which values are near it. The largest 32-bit integer is not near current Unix times.
+const MAX_NEAR_DISTANCE: f64 = 1.0 / 16.0;
+/// The number of distinct values far from an origin up to which they are taken for placeholders.
+const MAX_PLACEHOLDERS: usize = 4;
+/// The ratio of standard deviation to the distance of the placeholders below which they dwarf a column's variation.
+/// Cross-validated `lasso` misses it from about a third of this.
+const MIN_DEVIATION_PER_DISTANCE: f64 = 1e-3;
+/// The share of the values near an origin that must differ from it. A column with fewer is mostly constant.
+const MIN_VARIED_SHARE: f64 = 0.1;
 
 /// The ratio of maximum to minimum below which two columns may be times. Amounts vary more.
 const MAX_PAIR_RATIO: f64 = 1.5;
@@ -100,17 +111,24 @@ impl Summary {
         self.min.to_bits() >> (f64::MANTISSA_DIGITS - 11)
     }
 
+    fn variance(&self) -> f64 {
+        let offset = self.sum / self.count as f64;
+        self.sum_of_squares / self.count as f64 - offset * offset
+    }
+
     fn has_tiny_deviation(&self) -> bool {
-        let Summary { count, min, max, pivot, sum, sum_of_squares, .. } = *self;
-        let offset = sum / count as f64;
-        let variance = sum_of_squares / count as f64 - offset * offset;
-        max - min >= MAX_NOISE * max.abs() && variance < (MIN_RELATIVE_DEVIATION * (pivot + offset)).powi(2)
+        let Summary { count, min, max, pivot, sum, .. } = *self;
+        let mean = pivot + sum / count as f64;
+        max - min >= MAX_NOISE * max.abs() && self.variance() < (MIN_RELATIVE_DEVIATION * mean).powi(2)
+    }
+
+    /// Returns whether the range is more than the arithmetic noise in a constant column.
+    fn varies(&self) -> bool {
+        self.max - self.min > f64::max(1e-6, 1e-15 * self.max.abs())
     }
 
     fn relative_error(&self) -> f64 {
-        let range = self.max - self.min;
-        // A range below this limit is only arithmetic noise in a constant column.
-        if range > f64::max(1e-6, 1e-15 * self.max.abs()) { self.max_error / range } else { 0.0 }
+        if self.varies() { self.max_error / (self.max - self.min) } else { 0.0 }
     }
 
     /// Returns the summary of the values before `origin` was subtracted.
@@ -295,6 +313,70 @@ impl Column {
     }
 }
 
+/// The values of a column that has an origin, relative to that origin.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct ShiftedColumn {
+    index: u32,
+    origin: f64,
+    /// The values near the origin.
+    near: Summary,
+    /// The number of those that differ from the origin.
+    varied_count: u64,
+    /// The other distinct values, up to one more than [`MAX_PLACEHOLDERS`].
+    far: Vec<f64>,
+}
+
+impl ShiftedColumn {
+    fn new((index, origin): (u32, f64)) -> ShiftedColumn {
+        ShiftedColumn { index, origin, near: Summary::EMPTY, varied_count: 0, far: Vec::new() }
+    }
+
+    #[inline]
+    fn add(&mut self, value: f64) {
+        if value.abs() < MAX_NEAR_DISTANCE * self.origin.abs() {
+            self.near = self.near.union(Summary::of(value));
+            self.varied_count += u64::from(value != 0.0);
+        } else if (value as f32).is_finite() {
+            self.add_far(value);
+        }
+    }
+
+    fn add_far(&mut self, value: f64) {
+        if self.far.len() <= MAX_PLACEHOLDERS && !self.far.contains(&value) {
+            self.far.push(value);
+        }
+    }
+
+    fn merge(&mut self, other: ShiftedColumn) {
+        self.near = self.near.union(other.near);
+        self.varied_count += other.varied_count;
+        other.far.into_iter().for_each(|value| self.add_far(value));
+    }
+
+    /// Returns the nearest placeholder if even that dwarfs the variation of the other values.
+    fn dwarfing_placeholder(&self) -> Option<f64> {
+        let nearest = self.far.iter().min_by(|a, b| a.abs().total_cmp(&b.abs()).then(a.total_cmp(b)))?;
+        let is_dwarfed = self.far.len() <= MAX_PLACEHOLDERS
+            && self.near.unshifted(self.origin).varies()
+            && self.varied_count as f64 >= MIN_VARIED_SHARE * self.near.count as f64
+            && self.near.variance() < (MIN_DEVIATION_PER_DISTANCE * nearest).powi(2);
+        is_dwarfed.then_some(nearest + self.origin)
+    }
+
+    fn placeholder_warning(&self, name: &dyn Fn(usize) -> String) -> Option<String> {
+        let (placeholder, Summary { min, max, .. }) =
+            (self.dwarfing_placeholder()?, self.near.unshifted(self.origin));
+        // Adding the origin back leaves noise in the last digits.
+        let [placeholder, min, max] =
+            [placeholder, min, max].map(|value| format!("{value:.6}").parse().unwrap_or(value) + 0.0);
+        Some(format!(
+            "column {:?} has values from {min} to {max}, but also {placeholder}, which is so far away that the model may miss \
+             their variation; write placeholders as missing values",
+            name(self.index as usize)
+        ))
+    }
+}
+
 /// A streaming check for columns that have all or most of their values in a band.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
@@ -303,10 +385,8 @@ pub(crate) struct PrecisionCheck {
     bands: Vec<(u32, Summary)>,
     /// These include the values in `bands`, because a band cannot be divided into bins when its first outlier arrives.
     histograms: Histograms,
-    /// The non-zero origins that have been subtracted from the rows, by ascending column.
-    origins: Vec<(u32, f64)>,
-    /// The columns whose origins are among the [`WIDE_INTEGERS`], each with its origin and the values near it.
-    wide_columns: Vec<(u32, f64, Summary)>,
+    /// The columns from which a non-zero origin has been subtracted, in ascending order.
+    shifted: Vec<ShiftedColumn>,
     /// The text of each column's [`WIDE_INTEGERS`], or `None` if they differ. Arrays have no such text.
     wide_texts: BTreeMap<u32, Option<Vec<u8>>>,
 }
@@ -315,9 +395,10 @@ impl PrecisionCheck {
     /// Creates a check for rows from which these `origins` have been subtracted.
     pub(crate) fn new(origins: &[f64]) -> PrecisionCheck {
         let SparseOrigins(origins) = SparseOrigins::new(origins, usize::MAX);
-        let wide_origins = origins.iter().filter(|(_, origin)| is_wide_integer(*origin));
-        let wide_columns = wide_origins.map(|&(column, origin)| (column, origin, Summary::EMPTY)).collect();
-        PrecisionCheck { origins, wide_columns, ..PrecisionCheck::default() }
+        PrecisionCheck {
+            shifted: origins.into_iter().map(ShiftedColumn::new).collect(),
+            ..PrecisionCheck::default()
+        }
     }
 
     /// Adds a row. NaN stands for a missing value.
@@ -353,13 +434,7 @@ impl PrecisionCheck {
             band.is_band()
         });
         self.bands.shrink_to_fit();
-        for (column, origin, values) in &mut self.wide_columns {
-            let value = value_of(*column);
-            // This excludes placeholders and missing values.
-            if value.abs() < origin.abs() / 2.0 {
-                *values = values.union(Summary::of(value));
-            }
-        }
+        self.shifted.iter_mut().for_each(|column| column.add(value_of(column.index)));
         let is_small = |value: f64| value.abs() < MIN_MAGNITUDE_WITH_OUTLIERS;
         // Unlike `all`, this is vectorized.
         if entries.clone().fold(true, |are_small, (_, value)| are_small & is_small(value)) {
@@ -387,9 +462,9 @@ impl PrecisionCheck {
     }
 
     fn origin(&self, column: u32) -> f64 {
-        self.origins
-            .binary_search_by_key(&column, |origin| origin.0)
-            .map_or(0.0, |index| self.origins[index].1)
+        self.shifted
+            .binary_search_by_key(&column, |shifted| shifted.index)
+            .map_or(0.0, |position| self.shifted[position].origin)
     }
 
     /// Combines the `checks` of the local splits with those of the other ranks. All ranks must call this.
@@ -417,9 +492,7 @@ impl PrecisionCheck {
                     .and_modify(|text| *text = text.take().filter(|text| Some(text) == theirs.as_ref()))
                     .or_insert(theirs);
             }
-            for ((.., values), (.., theirs)) in self.wide_columns.iter_mut().zip(other.wide_columns) {
-                *values = values.union(theirs);
-            }
+            self.shifted.iter_mut().zip(other.shifted).for_each(|(column, theirs)| column.merge(theirs));
         }
     }
 
@@ -456,7 +529,7 @@ impl PrecisionCheck {
         moved
     }
 
-    /// Returns a warning if rounding is noticeable. `name` gives the name of a column.
+    /// Returns a warning if rounding is noticeable or placeholders dominate a column. `name` gives the name of a column.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the data is read for a model and rounding destroys a whole column.
@@ -497,7 +570,9 @@ impl PrecisionCheck {
                 name(second)
             ))
         };
-        Ok((!message.is_empty()).then_some(message).or_else(lost_difference))
+        let rounding = (!message.is_empty()).then_some(message).or_else(lost_difference);
+        let placeholders = self.shifted.iter().filter_map(|column| column.placeholder_warning(&name));
+        Ok(rounding.into_iter().chain(placeholders.take(5)).reduce(|all, next| format!("{all}; {next}")))
     }
 
     /// Describes the columns whose rounding is noticeable, but for which no origin is a remedy. It skips the `affected` ones.
@@ -537,10 +612,11 @@ impl PrecisionCheck {
         problems
     }
 
-    /// Returns the values of the `wide_columns` as they are in the input.
+    /// Returns the values near each origin that is among the [`WIDE_INTEGERS`], as they are in the input.
     fn wide_values(&self) -> Vec<(usize, Summary)> {
-        let columns = self.wide_columns.iter().filter(|(.., values)| values.count > 0);
-        columns.map(|(index, origin, values)| (*index as usize, values.unshifted(*origin))).collect()
+        let columns =
+            self.shifted.iter().filter(|column| is_wide_integer(column.origin) && column.near.count > 0);
+        columns.map(|column| (column.index as usize, column.near.unshifted(column.origin))).collect()
     }
 
     /// Returns two columns with narrow, overlapping ranges in which rounding loses whole units, and the larger error. That may be
@@ -722,10 +798,33 @@ mod tests {
         assert_eq!(warning(0.0, with_zeros(|_| 1_700_000_001)), None);
         assert_eq!(warning(0.0, with_zeros(|_| i64::MAX)), None);
         assert_eq!(warning(0.0, |row| if row < 3 { 1_700_000_001 + row } else { row }), None);
-        assert_eq!(
-            warning(1.7e9 + 1.0, |row| if row < 600 { 1_700_000_001 + row } else { -(row % 2) }),
-            None
-        );
+    }
+
+    #[test]
+    fn placeholders_that_dwarf_the_variation_around_an_origin_give_a_warning() {
+        for placeholders in [[0, 0], [0, -1], [9_999_999_999; 2], [i32::MAX.into(), 0]] {
+            for times in [300, 900, 999] {
+                let time = |row| {
+                    if row < times { 1_700_000_001 + row } else { placeholders[(row + 1) as usize % 2] }
+                };
+                let text = warning(1.7e9 + 1.0, time).unwrap();
+                let expected =
+                    format!("from 1700000001 to {}, but also {},", 1_700_000_000 + times, placeholders[0]);
+                assert!(text.contains(&expected) && !text.contains("precision"), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_columns_with_an_origin_give_no_warning() {
+        const START: i64 = 1_700_000_001;
+        let check =
+            |name: &str, value: fn(i64) -> i64| assert_eq!(warning(START as f64, value), None, "{name}");
+        check("no placeholders", |row| START + row);
+        check("a year of times", |row| if row % 9 == 8 { 0 } else { START + row * 31_536 });
+        check("two levels", |row| if row < 500 { START } else { 0 });
+        check("mostly constant", |row| if row < 800 { START + row / 790 } else { 2 * START });
+        check("sorted amounts", |row| if row < 500 { START + row / 250 } else { START * row });
     }
 
     #[test]

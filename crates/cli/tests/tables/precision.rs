@@ -59,3 +59,24 @@ fn exact_values_far_from_zero_are_centered_or_rejected() {
     write(202_401);
     dir.run_line("train dml --train rows.csv").assert_exit(2).assert_error(&["feature 0", "subtract 2024"]);
 }
+
+#[test]
+fn placeholders_among_unix_times_give_a_warning_whose_advice_restores_the_fit() {
+    let dir = TestDir::new();
+    let train = |placeholder: &str| {
+        let row = |row: usize| match row % 10 {
+            9 => format!("{placeholder},1,0\n"),
+            _ => format!("{},0,{}\n", UNIX_TIME + row % 97, row % 97),
+        };
+        dir.write("rows.csv", format!("time,unknown,target\n{}", (0..500).map(row).collect::<String>()));
+        dir.run_line(&format!("train lasso --train rows.csv --missing mean --out run{placeholder}"))
+            .assert_exit(0)
+            .err
+    };
+    let expected = r#"column "time" has values from 1766188800 to 1766188896, but also -1, which"#;
+    assert!(train("-1").contains(expected));
+    assert!(!train("").contains("placeholders"));
+    let predictions = dir.run_line("predict run rows.csv").assert_exit(0).out;
+    let prediction: f64 = predictions.lines().nth(90).unwrap().parse().unwrap();
+    assert!((prediction - 90.0).abs() < 0.5, "{prediction}");
+}
