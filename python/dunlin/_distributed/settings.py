@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,7 +21,8 @@ class Settings:
 
     strategy: str = "allreduce"
     compression: str = "f32"
-    min_workers: int = 1
+    #: ``None`` stands for all ranks.
+    min_workers: int | None = 1
     approximate_gather: bool = False
     state_dir: str = "."
 
@@ -36,6 +38,7 @@ class Settings:
     @cached_property
     def options(self) -> Options:
         """The equivalent arguments of `dunlin.join`."""
+        min_workers = self.min_workers or int(os.environ.get("WORLD_SIZE", "1"))
         return Options(
-            self.strategy, self.compression, self.min_workers, seed=0, timeout=_TIMEOUT, check_every=0, coordinator=None
+            self.strategy, self.compression, min_workers, seed=0, timeout=_TIMEOUT, check_every=0, coordinator=None
         )

@@ -67,6 +67,22 @@ def test_job_on_three_nodes_continues_without_one(tmp_path):
     assert_survivors_agree(tmp_path)
 
 
+@pytest.mark.parametrize("flags", [[], ["--strategy=allreduce"]])
+def test_unequal_nodes_without_node_ranks_match_torchrun(tmp_path, flags):
+    script = SCRIPTS / "ddp_script.py"
+    run(TORCHRUN, script, tmp_path / "torchrun")
+    with reserve_ports(2) as (port, _):
+        command = [*DUNLIN_RUN, "--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", *flags]
+        nodes = [start([*command, "-n", ranks, script], tmp_path / "dunlin") for ranks in "12"]
+        try:
+            for node in nodes:
+                finish(node, 0)
+        finally:
+            for node in nodes:
+                node.kill()
+    torch.testing.assert_close(replicas(tmp_path / "dunlin"), replicas(tmp_path / "torchrun"))
+
+
 @pytest.mark.parametrize("launcher", [DUNLIN_RUN, DUNLIN_RUN + BACKEND])
 def test_trainer_resumes_exactly_after_a_preemption_notice(tmp_path, launcher):
     script = shutil.copytree(SCRIPTS, tmp_path / "scripts") / "preemptible.py"

@@ -104,12 +104,11 @@ impl RunCommand {
         }
         let mut command = self.python.add_interpreter(self.command);
         let ranks = python::count_ranks(self.ranks.as_deref().unwrap_or("1"), &command)?;
-        let min_ranks = self.min_workers.unwrap_or(ranks.saturating_mul(self.torchrun.nodes()));
         if self.python.uses_backend() {
-            self.python.add_backend(&mut command, min_ranks)?;
+            self.python.add_backend(&mut command, self.min_workers)?;
         }
         let mut launcher = LocalLauncher::new(command, ranks);
-        (launcher.min_ranks, launcher.uses_backend) = (min_ranks, self.python.uses_backend());
+        (launcher.min_ranks, launcher.uses_backend) = (self.min_workers, self.python.uses_backend());
         (launcher.replaces, launcher.coordinator, launcher.notice) =
             (self.replace, self.coordinator, self.notice);
         self.torchrun.configure(&mut launcher)?;

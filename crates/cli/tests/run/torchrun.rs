@@ -1,6 +1,6 @@
 //! Tests of torchrun's flags in `dunlin run`. Shell commands stand in for Python.
 
-use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_contains};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -26,7 +26,7 @@ fn ranks_are_numbered_across_nodes() {
                   $TORCHELASTIC_RUN_ID";
     for flags in [
         "--nproc-per-node 2 --nnodes 3 --node-rank 1 --master-addr localhost --master-port 29400 --rdzv-id job",
-        "--nproc_per_node=2 --nnodes=3:3 --node_rank=1 --rdzv_backend=c10d --rdzv_endpoint=localhost --rdzv_id=job",
+        "--nproc_per_node=2 --nnodes=3:3 --node_rank=1 --rdzv_backend=static --rdzv_endpoint=localhost:29400 --rdzv_id=job",
     ] {
         let output = run(flags, script).assert_exit(0);
         assert_eq!(
@@ -36,6 +36,100 @@ fn ranks_are_numbered_across_nodes() {
     }
     let output = run("--standalone --master-addr localhost", "echo $WORLD_SIZE $MASTER_ADDR").assert_exit(0);
     assert_eq!(output.out, "1 127.0.0.1\n");
+}
+
+/// Returns the flags of a node that meets the others at a new endpoint.
+fn c10d_flags(nodes: &str) -> String {
+    format!("--nnodes {nodes} --rdzv-backend c10d --rdzv-endpoint {}", addresses(1)[0])
+}
+
+#[test]
+fn c10d_assigns_the_ranks_of_unequal_nodes() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("3"));
+    let script = "echo $RANK $LOCAL_RANK $GROUP_RANK/$GROUP_WORLD_SIZE $WORLD_SIZE $MASTER_ADDR:$MASTER_PORT $DUNLIN_PORT";
+    let nodes = [1, 2, 3].map(|ranks| start(&dir, &format!("{flags} -n {ranks}"), script));
+    let mut outputs = nodes.map(|node| node.wait().assert_exit(0).out);
+    outputs.sort_by_key(|output| sorted_lines(output)[0].to_string());
+    let master = outputs[0].lines().next().unwrap().splitn(5, ' ').last().unwrap();
+    let mut ranks = 0..;
+    for (node, output) in outputs.iter().enumerate() {
+        for (local_rank, line) in sorted_lines(output).into_iter().enumerate() {
+            assert_eq!(line, format!("{} {local_rank} {node}/3 6 {master}", ranks.next().unwrap()));
+        }
+    }
+    assert_eq!(ranks.next(), Some(6));
+}
+
+#[test]
+fn c10d_follows_node_ranks_and_the_local_address() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2"));
+    let start = |node| {
+        start(&dir, &format!("{flags} --node-rank {node} --local-addr host{node}"), "echo $RANK $MASTER_ADDR")
+    };
+    let mut second = start(1);
+    second.wait_for_stderr("waiting for the other nodes"); // It hosts the rendezvous.
+    assert_eq!(start(0).wait().assert_exit(0).out, "0 host0\n");
+    assert_eq!(second.wait().assert_exit(0).out, "1 host0\n");
+}
+
+#[test]
+fn c10d_restarts_with_the_remaining_nodes() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2:3") + " --rdzv-conf last_call_timeout=5");
+    let script = "echo $TORCHELASTIC_RESTART_COUNT $WORLD_SIZE; test $WORLD_SIZE = 2";
+    let [lost, survivors @ ..] =
+        [0, 1, 1].map(|restarts| start(&dir, &format!("{flags} --max-restarts {restarts}"), script));
+    assert_eq!(lost.wait().assert_exit(1).out, "0 3\n");
+    for survivor in survivors {
+        assert_eq!(survivor.wait().assert_exit(0).out, "0 3\n1 2\n");
+    }
+}
+
+#[test]
+fn c10d_starts_no_rank_of_an_incomplete_or_inconsistent_job() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2"));
+    let start = |extra: &str| start(&dir, &format!("{flags} {extra}"), "touch started");
+    start("--rdzv-conf join_timeout=1").wait().assert_exit(1).assert_error(&["1 of at least 2"]);
+    for (extra, part) in
+        [(["--rdzv-id a", "--rdzv-id b"], "--rdzv-id is"), (["-n 1 --min-workers 3"; 2], "1 to 2")]
+    {
+        for node in extra.map(start) {
+            assert_contains(&node.wait().assert_exit(2).err, part);
+        }
+    }
+    let mut waiting = start("-n 1");
+    waiting.wait_for_stderr("waiting for the other nodes");
+    waiting.signal(Signal::TERM);
+    waiting.wait().assert_exit(3);
+    assert!(!dir.path("started").exists());
+}
+
+const PRINTS: &str = "echo out$RANK; printf err$RANK >&2";
+
+#[test]
+fn output_goes_to_log_files_and_to_the_console() {
+    let dir = TestDir::new();
+    let flags = "-n 4 --rdzv-id a/b --role rank --log-dir logs --tee 0:3,2:3 -r 1:1 --local-ranks-filter 0,1";
+    let output = start(&dir, flags, PRINTS).wait().assert_exit(0);
+    assert_eq!(output.out, "[rank0]:out0\n");
+    let shown = ["[rank0]:err0\n", "err1", "err2", "err3"].map(|text| output.err.contains(text));
+    assert_eq!(shown, [true, true, false, false], "{}", output.err);
+    let job = std::fs::read_dir(dir.path("logs")).unwrap().next().unwrap().unwrap();
+    assert!(job.file_name().to_str().unwrap().starts_with("a_b_"));
+    let read = |name| std::fs::read_to_string(job.path().join("attempt_0").join(name)).unwrap_or_default();
+    let files = ["0/stdout.log", "1/stdout.log", "1/stderr.log", "2/stderr.log", "3/stdout.log"];
+    assert_eq!(files.map(read), ["out0\n", "out1\n", "", "err2", ""]);
+    assert_eq!(run("-n 1 --log-dir /dev/null -r 3", PRINTS).assert_exit(0).out, "out0\n");
+}
+
+#[test]
+fn tee_shows_the_output_of_a_running_rank_and_of_every_attempt() {
+    let dir = TestDir::new();
+    let script = "echo ready$TORCHELASTIC_RESTART_COUNT >&2; until test -e seen; do sleep 0.05; done; seq 300000; exit 9";
+    let mut running = start(&dir, "-n 1 --log-dir logs -t 3 --max-restarts 1", script);
+    running.wait_for_stderr("[default0]:ready0");
+    dir.write("seen", "");
+    let attempt: String = (1..=300_000).map(|number| format!("[default0]:{number}\n")).collect();
+    assert!(running.wait().assert_exit(9).out == attempt.repeat(2));
 }
 
 #[test]
@@ -49,7 +143,7 @@ fn variables_of_torchrun_stand_in_for_absent_flags() {
     assert_eq!(sorted_lines(&start(&[], "3").assert_exit(0).out), ["2 6", "3 6"]);
     assert_eq!(start(&["-n", "1", "--nnodes", "2"], "1:4").assert_exit(0).out, "1 2\n");
     assert_eq!(start(&["-n", "1", "--standalone"], "3").assert_exit(0).out, "0 1\n");
-    assert_contains(&start(&[], "1:4").assert_exit(2).err, "invalid value '1:4' for PET_NNODES");
+    assert_contains(&start(&[], "4:1").assert_exit(2).err, "invalid value '4:1' for PET_NNODES");
 }
 
 #[test]
@@ -122,13 +216,14 @@ fn scripts_and_modules_run_in_python() {
 #[test]
 fn unsupported_flags_are_rejected() {
     for (flags, part) in [
-        ("--nnodes 1:4", "a range of nodes is not supported"),
+        ("--nnodes 1:4", "a range needs --rdzv-backend c10d"),
         ("--nnodes 2 --node-rank 2", "invalid value '2' for --node-rank"),
         ("--nnodes 2 --standalone", "--standalone runs on one machine"),
-        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint localhost", "pass --node-rank"),
+        ("--nnodes 2 --rdzv-backend c10d --rdzv-conf join_timeout=soon", "expected whole seconds"),
+        ("-n 2 --tee 4", "invalid value '4' for '--tee"),
         ("--nnodes 2 --master-port 0", "give a port above 0"),
         ("-n many", "invalid value 'many' for -n"),
-        ("-n 2 --tee 3", "unsupported option '--tee'"),
+        ("-n 2 --numa-binding node", "unsupported option '--numa-binding'"),
         ("-n 2 --strategy allreduce", "need a Python script"),
         ("-n 2 --min-workers 1 --replace --strategy allreduce", "--replace"),
         ("-n 2 --approximate-gather", "--strategy"),

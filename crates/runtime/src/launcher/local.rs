@@ -1,12 +1,17 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
-//! sets. A job on several machines, or *nodes*, has one independent launcher on each.
+//! sets. A job on several machines, or *nodes*, has a launcher on each.
 
 mod leader;
+mod logs;
+mod nodes;
 mod reports;
 mod startup;
 
+pub use logs::{LogOptions, StreamSelection};
+pub use nodes::NodeRendezvous;
+
 use super::arguments::train_arguments;
-use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports, is_suspended};
+use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, is_suspended};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
@@ -15,6 +20,8 @@ use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
 use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
+use logs::Logs;
+use nodes::{Layout, MAX_LOCAL_RANKS};
 use reports::Reports;
 use rustix::process::Signal;
 use startup::StartupMonitor;
@@ -41,20 +48,23 @@ const REPORT_VARIABLE: &str = "DUNLIN_REPORT_FILE";
 pub struct LocalLauncher {
     command: Vec<String>,
     ranks: usize,
-    /// The number of ranks, on all nodes together, that must remain for the run to continue after a failure.
-    pub min_ranks: usize,
+    /// The number of ranks, on all nodes together, that must remain for the run to continue after a failure, or
+    /// `None` for all.
+    pub min_ranks: Option<usize>,
     /// Whether to replace ranks that are killed, evicted or disconnected.
     pub replaces: bool,
     /// The coordinator for `dunlin.join`, which overrides `DUNLIN_COORDINATOR`. Without one, rank 0 hosts the
     /// rendezvous, and its failure ends the run.
     pub coordinator: Option<String>,
-    /// The number of nodes, each of which runs equally many ranks.
+    /// The number of nodes, or their maximum in a rendezvous. Without one, each runs equally many ranks.
     pub nodes: usize,
-    /// The index of this node.
-    pub node_rank: usize,
-    /// The address of node 0, or `None` for the loopback address.
+    /// The index of this node. The default is 0, or the choice of the rendezvous.
+    pub node_rank: Option<usize>,
+    /// The rendezvous in which the launchers of all nodes assign the ranks, if they have one.
+    pub rendezvous: Option<NodeRendezvous>,
+    /// The host of the rendezvous, or else of node 0, or `None` for the loopback address.
     pub master_addr: Option<String>,
-    /// The port of rank 0, or `None` for a free port. Several nodes need a fixed port.
+    /// The port of the rendezvous, or else of rank 0, or `None` for a free port. Several nodes need a fixed port.
     pub master_port: Option<u16>,
     /// How often all local ranks may be restarted after a failure that ends the run.
     pub max_restarts: u32,
@@ -67,14 +77,18 @@ pub struct LocalLauncher {
     /// Whether the ranks use Dunlin's `torch.distributed` backend. If the run fails, they receive `SIGUSR2`, on which
     /// they save their state and exit.
     pub uses_backend: bool,
+    /// The destinations of the ranks' output.
+    pub logs: LogOptions,
 }
 
 /// One start of all local ranks.
 struct Attempt<'a> {
     run_id: &'a str,
     restarts: u32,
-    /// The ports for `torch.distributed` and `dunlin.join`. The second is higher, because workers listen above it.
-    ports: [u16; 2],
+    layout: Layout,
+    /// The number of ranks that must remain.
+    min_ranks: usize,
+    logs: Logs<'a>,
 }
 
 /// The requests to stop the run: signals and preemption notices.
@@ -137,11 +151,12 @@ impl LocalLauncher {
         LocalLauncher {
             command,
             ranks,
-            min_ranks: ranks,
+            min_ranks: None,
             replaces: false,
             coordinator: None,
             nodes: 1,
-            node_rank: 0,
+            node_rank: None,
+            rendezvous: None,
             master_addr: None,
             master_port: None,
             max_restarts: 0,
@@ -149,13 +164,15 @@ impl LocalLauncher {
             role: None,
             notice: None,
             uses_backend: false,
+            logs: LogOptions::default(),
         }
     }
 
     /// Supervises the ranks until they exit. Returns 0, or the exit code of the failure that ended the run.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if an option is invalid, and [`Error::Io`] if a process cannot be started.
+    /// Returns [`Error::Usage`] if an option is invalid, [`Error::Io`] if a process cannot be started, or the error
+    /// of a rendezvous.
     pub fn run(&self) -> Result<i32> {
         self.validate()?;
         let mut requests = StopRequests::listen(self.notice.as_ref())?;
@@ -163,10 +180,14 @@ impl LocalLauncher {
             1 => format!("{:.0}-{}", unix_time(), std::process::id()),
             _ => "none".into(),
         });
-        let mut restarts = 0;
+        let (log_directory, mut restarts) = (self.logs.job_directory(&run_id), 0);
         loop {
-            let attempt = Attempt { run_id: &run_id, restarts, ports: find_ports()? };
-            let code = self.supervise(&attempt, &mut requests)?;
+            let layout = self.find_layout(|| requests.take_termination() || requests.is_stopping())?;
+            let min_ranks = self.min_ranks_of(layout.world_size)?;
+            let directory = log_directory.join(format!("attempt_{restarts}"));
+            let logs = Logs::create(&self.logs, &directory, self.ranks, self.role_name())?;
+            let code = self
+                .supervise(&Attempt { run_id: &run_id, restarts, layout, min_ranks, logs }, &mut requests)?;
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }
@@ -178,7 +199,8 @@ impl LocalLauncher {
     /// Starts the local ranks, and returns the run's exit code once they have exited.
     fn supervise(&self, attempt: &Attempt, requests: &mut StopRequests) -> Result<i32> {
         let (timeouts, clock, has_failover) = (Timeouts::from_env()?, Clock::start(), self.has_failover());
-        let (first_rank, remote_ranks) = (self.node_rank * self.ranks, (self.nodes - 1) * self.ranks);
+        let Layout { first_rank, world_size, .. } = attempt.layout;
+        let remote_ranks = world_size - self.ranks;
         let local_ranks = first_rank..first_rank + self.ranks;
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
@@ -214,7 +236,7 @@ impl LocalLauncher {
                     successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.
                     succeeded_at = Some(now);
                     startup.record_exit(rank, 1);
-                    if has_failover || rank == 0 || self.node_rank > 0 {
+                    if has_failover || rank == 0 || first_rank > 0 {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(&replaced);
                     }
@@ -222,7 +244,7 @@ impl LocalLauncher {
                 }
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
-                } else if was_last_leader || others.len() + successes + remote_ranks < self.min_ranks {
+                } else if was_last_leader || others.len() + successes + remote_ranks < attempt.min_ranks {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
                     }
@@ -262,8 +284,9 @@ impl LocalLauncher {
             // The leader is spared, because it may still have to save the result.
             for rank in ranks.active_slots() {
                 // A suspended rank would never exit.
-                let is_stuck =
-                    is_overdue && self.tolerates_failures() && ranks.process(rank).is_some_and(is_suspended);
+                let is_stuck = is_overdue
+                    && attempt.min_ranks < world_size
+                    && ranks.process(rank).is_some_and(is_suspended);
                 if is_stuck && leader.rank() != Some(rank) && late_ranks.insert(rank) {
                     log_line(&format!(
                         "dunlin: rank {rank} is suspended, and other ranks have finished; killing it"
@@ -287,20 +310,15 @@ impl LocalLauncher {
     }
 
     fn validate(&self) -> Result<()> {
-        let LocalLauncher { ranks, min_ranks, nodes, node_rank, .. } = *self;
-        if !(1..=1000).contains(&ranks) {
-            return Err(Error::Usage(format!("invalid value '{ranks}' for -n: expected 1 to 1000")));
-        }
-        if node_rank >= nodes {
+        let LocalLauncher { ranks, nodes, node_rank, .. } = *self;
+        if !(1..=MAX_LOCAL_RANKS).contains(&ranks) {
             return Err(Error::Usage(format!(
-                "invalid value '{node_rank}' for --node-rank: expected less than {nodes}, the value of --nnodes"
+                "invalid value '{ranks}' for -n: expected 1 to {MAX_LOCAL_RANKS}"
             )));
         }
-        if !(1..=ranks * nodes).contains(&min_ranks) {
+        if let Some(node_rank) = node_rank.filter(|node_rank| *node_rank >= nodes) {
             return Err(Error::Usage(format!(
-                "invalid value '{min_ranks}' for --min-workers: expected 1 to {}, the value of -n{}",
-                ranks * nodes,
-                if nodes > 1 { " times --nnodes" } else { "" }
+                "invalid value '{node_rank}' for --node-rank: expected less than {nodes}, the value of --nnodes"
             )));
         }
         if nodes > 1 && self.master_port.is_none() {
@@ -316,8 +334,20 @@ impl LocalLauncher {
         Ok(())
     }
 
-    fn tolerates_failures(&self) -> bool {
-        self.min_ranks < self.ranks * self.nodes
+    /// Returns the number of ranks that must remain of `world_size`.
+    fn min_ranks_of(&self, world_size: usize) -> Result<usize> {
+        let min_ranks = self.min_ranks.unwrap_or(world_size);
+        if !(1..=world_size).contains(&min_ranks) {
+            let limit = if self.nodes > 1 { "the ranks of all nodes" } else { "the value of -n" };
+            return Err(Error::Usage(format!(
+                "invalid value '{min_ranks}' for --min-workers: expected 1 to {world_size}, {limit}"
+            )));
+        }
+        Ok(min_ranks)
+    }
+
+    fn role_name(&self) -> &str {
+        self.role.as_deref().unwrap_or("default")
     }
 
     fn is_built_in_model(&self) -> bool {
@@ -338,16 +368,17 @@ impl LocalLauncher {
         report_file: Option<PathBuf>,
         is_replacement: bool,
     ) -> Result<Child> {
-        let mut command = child_command(&self.command)?;
+        let (mut command, layout) = (child_command(&self.command)?, &attempt.layout);
+        let local_rank = rank - layout.first_rank;
         for (name, value) in [
             ("RANK", rank),
-            ("LOCAL_RANK", rank % self.ranks),
+            ("LOCAL_RANK", local_rank),
             ("ROLE_RANK", rank),
-            ("GROUP_RANK", self.node_rank),
-            ("WORLD_SIZE", self.ranks * self.nodes),
+            ("GROUP_RANK", layout.node_rank),
+            ("WORLD_SIZE", layout.world_size),
             ("LOCAL_WORLD_SIZE", self.ranks),
-            ("ROLE_WORLD_SIZE", self.ranks * self.nodes),
-            ("GROUP_WORLD_SIZE", self.nodes),
+            ("ROLE_WORLD_SIZE", layout.world_size),
+            ("GROUP_WORLD_SIZE", layout.nodes),
         ] {
             command.env(name, value.to_string());
         }
@@ -358,16 +389,11 @@ impl LocalLauncher {
         if std::env::var_os("TORCH_NCCL_ASYNC_ERROR_HANDLING").is_none() {
             command.env("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
         }
-        let master_port = self.master_port.unwrap_or(attempt.ports[0]);
-        // Several nodes derive this port from `MASTER_PORT`, unless the user sets it.
-        if self.nodes == 1 {
-            let port = attempt.ports[usize::from(attempt.ports[1] != master_port)];
-            command.env("DUNLIN_PORT", port.to_string());
-        }
         command
-            .env("MASTER_ADDR", self.master_addr.as_deref().unwrap_or("127.0.0.1"))
-            .env("MASTER_PORT", master_port.to_string())
-            .env("ROLE_NAME", self.role.as_deref().unwrap_or("default"))
+            .env("MASTER_ADDR", &layout.master_addr)
+            .env("MASTER_PORT", layout.master_port.to_string())
+            .envs(layout.dunlin_port.map(|port| ("DUNLIN_PORT", port.to_string())))
+            .env("ROLE_NAME", self.role_name())
             .env("TORCHELASTIC_RUN_ID", attempt.run_id)
             .env("TORCHELASTIC_RESTART_COUNT", attempt.restarts.to_string())
             .env("TORCHELASTIC_MAX_RESTARTS", self.max_restarts.to_string())
@@ -380,7 +406,8 @@ impl LocalLauncher {
             // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
             command.env("DUNLIN_REPLACEMENT", "1");
         }
-        command.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
+        let child = attempt.logs.connect(local_rank, &mut command).and_then(|()| command.spawn());
+        child.map_err(Error::io(format!("cannot start rank {rank}")))
     }
 }
 

@@ -58,7 +58,7 @@ impl PythonArgs {
     }
 
     /// Makes the interpreter in `command` install the backend before it runs the script.
-    pub(super) fn add_backend(&self, command: &mut Vec<String>, min_workers: usize) -> Result<()> {
+    pub(super) fn add_backend(&self, command: &mut Vec<String>, min_workers: Option<usize>) -> Result<()> {
         let Some(script) = find_script(command) else {
             return Err(Error::Usage(format!(
                 "--strategy and --compression before `--` need a Python script or module, but the command is \

@@ -30,8 +30,8 @@ impl Hosts {
         let rank = resolved.iter().position(|address| !address.ip().is_loopback()).unwrap_or(0);
         Err(Error::Launch(format!(
             "{} of rank {rank} is not a loopback address, so connections require TLS with a shared \
-             secret; pass --token-file FILE with at least {} characters, or --insecure to disable \
-             encryption",
+             secret; pass --token-file FILE or set DUNLIN_TOKEN, with at least {} characters, or pass \
+             --insecure to disable encryption",
             self.addresses[rank],
             tls::MIN_TOKEN_LENGTH
         )))

@@ -1,0 +1,238 @@
+//! Determines a node's position in its job. With a *rendezvous*, the launchers meet before each attempt, so they need no
+//! node ranks and may start different numbers of ranks. Without one, each derives its position from its own options.
+
+use super::LocalLauncher;
+use crate::console::log_line;
+use crate::launcher::process::find_ports;
+use crate::timeouts::Timeouts;
+use dunlin::comm::time::{Clock, sleep};
+use dunlin::comm::{self, Buffer, Hosts, Message};
+use dunlin::{Error, Result};
+use dunlin_os::process::host_name;
+use serde::{Deserialize, Serialize};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// The limit on the ranks of one node.
+pub(super) const MAX_LOCAL_RANKS: usize = 1000;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The settings of a rendezvous of launchers. The defaults are those of torchrun's `c10d` backend.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeRendezvous {
+    /// The number of nodes that an attempt needs.
+    pub min_nodes: usize,
+    /// The time that those nodes have to arrive.
+    pub join_timeout: Duration,
+    /// The time without an arrival after which an attempt starts with fewer than all nodes.
+    pub last_call_timeout: Duration,
+    /// The value of `MASTER_ADDR` if this node gets rank 0, or `None` for the address that it has in the rendezvous.
+    pub local_addr: Option<String>,
+}
+
+impl NodeRendezvous {
+    /// Returns the default settings for at least `min_nodes`.
+    pub fn new(min_nodes: usize) -> NodeRendezvous {
+        let (join_timeout, last_call_timeout) = (Duration::from_secs(600), Duration::from_secs(30));
+        NodeRendezvous { min_nodes, join_timeout, last_call_timeout, local_addr: None }
+    }
+}
+
+/// The position of this node in one attempt.
+#[derive(Debug, PartialEq)]
+pub(super) struct Layout {
+    pub(super) node_rank: usize,
+    pub(super) nodes: usize,
+    /// The global rank of local rank 0.
+    pub(super) first_rank: usize,
+    pub(super) world_size: usize,
+    pub(super) master_addr: String,
+    /// The port of `torch.distributed`.
+    pub(super) master_port: u16,
+    /// The port of `dunlin.join`, unless the ranks derive it from their environment.
+    pub(super) dunlin_port: Option<u16>,
+}
+
+/// What a launcher tells the others in a rendezvous.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Node {
+    run_id: Option<String>,
+    requested_rank: Option<usize>,
+    name: String,
+    ranks: usize,
+    /// The host and two free ports for rank 0, in case this node gets it.
+    host: String,
+    ports: [u16; 2],
+}
+
+impl LocalLauncher {
+    /// Returns the layout of the next attempt.
+    ///
+    /// # Errors
+    /// Returns [`Error::Interrupted`] if `should_stop` ends a rendezvous, or the error of that rendezvous.
+    pub(super) fn find_layout(&self, mut should_stop: impl FnMut() -> bool) -> Result<Layout> {
+        // The second port is higher, because the workers of `dunlin.join` listen above it.
+        let ports: [u16; 2] = find_ports()?;
+        let Some(rendezvous) = self.rendezvous.clone() else { return Ok(self.static_layout(ports)) };
+        let (launcher, (sender, receiver)) = (self.clone(), channel());
+        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports)));
+        std::thread::Builder::new().spawn(meet).map_err(Error::io("cannot start the rendezvous"))?;
+        let (clock, mut log_after) = (Clock::start(), Some(Timeouts::from_env()?.rendezvous_log_delay));
+        loop {
+            match receiver.recv_timeout(Duration::from_millis(10)) {
+                Ok(layout) => return layout,
+                Err(RecvTimeoutError::Timeout) if !should_stop() => {}
+                Err(_) => {
+                    return Err(Error::Interrupted("interrupted while waiting for the other nodes".into()));
+                }
+            }
+            if log_after.take_if(|seconds| clock.now().seconds() > *seconds).is_some() {
+                log_line(&format!("dunlin: waiting for the other nodes at {}", self.endpoint()));
+            }
+        }
+    }
+
+    fn master_host(&self) -> &str {
+        self.master_addr.as_deref().unwrap_or("127.0.0.1")
+    }
+
+    fn endpoint(&self) -> String {
+        format!("{}:{}", self.master_host(), self.master_port.unwrap_or_default())
+    }
+
+    fn static_layout(&self, ports: [u16; 2]) -> Layout {
+        let (node_rank, master_port) = (self.node_rank.unwrap_or(0), self.master_port.unwrap_or(ports[0]));
+        Layout {
+            node_rank,
+            nodes: self.nodes,
+            first_rank: node_rank * self.ranks,
+            world_size: self.nodes * self.ranks,
+            master_addr: self.master_host().into(),
+            master_port,
+            dunlin_port: (self.nodes == 1).then_some(ports[usize::from(ports[1] != master_port)]),
+        }
+    }
+
+    /// Runs the rendezvous, and repeats it if a node fails during it.
+    fn meet(&self, rendezvous: &NodeRendezvous, ports: [u16; 2]) -> Result<Layout> {
+        let clock = Clock::start();
+        let (nodes, own_index) = loop {
+            match self.exchange(rendezvous, ports) {
+                Ok(result) => break result,
+                Err(comm::Error::Lost(_))
+                    if clock.now().seconds() < rendezvous.join_timeout.as_secs_f64() =>
+                {
+                    sleep(RETRY_DELAY);
+                }
+                Err(comm::Error::Launch(reason)) => {
+                    let text =
+                        format!("{reason} (in the rendezvous at {}, each node is one rank)", self.endpoint());
+                    return Err(comm::Error::Launch(text).into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        };
+        let mut layout = assign_ranks(&nodes, own_index)?;
+        layout.dunlin_port = layout.dunlin_port.filter(|_| std::env::var_os("DUNLIN_PORT").is_none());
+        let Layout { node_rank, nodes, world_size, .. } = layout;
+        log_line(&format!(
+            "dunlin: this is node {node_rank} of {nodes}, with {} of {world_size} ranks",
+            self.ranks
+        ));
+        Ok(layout)
+    }
+
+    /// Returns all nodes, and the index of this one. The launcher that can listen at the endpoint comes first.
+    fn exchange(&self, rendezvous: &NodeRendezvous, ports: [u16; 2]) -> comm::Result<(Vec<Node>, usize)> {
+        let &NodeRendezvous { min_nodes, join_timeout, last_call_timeout, .. } = rendezvous;
+        let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
+        let hosts = Hosts {
+            least: Some(min_nodes),
+            patience: if min_nodes < self.nodes { join_timeout + last_call_timeout } else { join_timeout },
+            return_within: last_call_timeout,
+            insecure: token.is_empty(), // A plain `torch.distributed` job has no secret, and its own ports are open.
+            token,
+            ..Hosts::dynamic(self.endpoint(), self.nodes)
+        };
+        let mut comm = hosts.open()?;
+        let own_index = comm.rank();
+        let address =
+            hosts.address_of(own_index).filter(|_| own_index > 0).unwrap_or_else(|| self.endpoint());
+        let host = rendezvous.local_addr.as_deref().or(address.rsplit_once(':').map(|(host, _)| host));
+        let node = Node {
+            run_id: self.run_id.clone(),
+            requested_rank: self.node_rank,
+            name: host_name(),
+            ranks: self.ranks,
+            host: host.unwrap_or_default().trim_matches(['[', ']']).into(),
+            ports,
+        };
+        let messages = comm.all_gather(Message::new(&node, Buffer::new()))?;
+        comm.close()?;
+        Ok((messages.iter().map(Message::head).collect::<comm::Result<_>>()?, own_index))
+    }
+}
+
+/// Returns the layout of `nodes[own_index]`. The first of the `nodes` has hosted the rendezvous.
+///
+/// Nodes are ordered by the rank that they request. Among equals, that host comes first and the others follow by name, so
+/// that the ranks do not depend on the order of arrival.
+fn assign_ranks(nodes: &[Node], own_index: usize) -> Result<Layout> {
+    if let Some(other) = nodes.iter().find(|node| node.run_id != nodes[0].run_id) {
+        let [first, other] = [&nodes[0], other]
+            .map(|node| format!("{:?} on {:?}", node.run_id.as_deref().unwrap_or("none"), node.name));
+        return Err(Error::Usage(format!(
+            "--rdzv-id is {first}, but {other}; give all nodes of a job the same ID, and each job its own endpoint"
+        )));
+    }
+    if let Some(node) = nodes.iter().find(|node| !(1..=MAX_LOCAL_RANKS).contains(&node.ranks)) {
+        return Err(Error::Usage(format!("the node {:?} reports {} ranks", node.name, node.ranks)));
+    }
+    let key = |index: usize| {
+        (nodes[index].requested_rank.unwrap_or(usize::MAX), index > 0, &nodes[index].name, index)
+    };
+    let earlier: Vec<usize> = (0..nodes.len()).filter(|index| key(*index) < key(own_index)).collect();
+    let master = &nodes[earlier.iter().copied().min_by_key(|index| key(*index)).unwrap_or(own_index)];
+    Ok(Layout {
+        node_rank: earlier.len(),
+        nodes: nodes.len(),
+        first_rank: earlier.iter().map(|index| nodes[*index].ranks).sum(),
+        world_size: nodes.iter().map(|node| node.ranks).sum(),
+        master_addr: master.host.clone(),
+        master_port: master.ports[0],
+        dunlin_port: Some(master.ports[1]),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the node rank, the first rank and the master of nodes with these names, ranks and requested node ranks.
+    fn positions(nodes: &[(&str, usize, Option<usize>)]) -> Vec<(usize, usize, String)> {
+        let node = |&(name, ranks, requested_rank): &(&str, _, _)| Node {
+            run_id: None,
+            requested_rank,
+            name: name.into(),
+            ranks,
+            host: name.into(),
+            ports: [1, 2],
+        };
+        let nodes: Vec<Node> = nodes.iter().map(node).collect();
+        let layouts = (0..nodes.len()).map(|index| assign_ranks(&nodes, index).unwrap());
+        layouts.map(|layout| (layout.node_rank, layout.first_rank, layout.master_addr)).collect()
+    }
+
+    #[test]
+    fn the_host_of_the_rendezvous_comes_first_and_the_others_follow_by_name() {
+        let found = positions(&[("m", 2, None), ("z", 1, None), ("a", 4, None)]);
+        assert_eq!(found, [(0, 0, "m".into()), (2, 6, "m".into()), (1, 2, "m".into())]);
+    }
+
+    #[test]
+    fn requested_ranks_determine_the_order_even_with_gaps_and_duplicates() {
+        let found = positions(&[("m", 2, Some(5)), ("z", 1, Some(0)), ("a", 4, Some(5))]);
+        assert_eq!(found, [(1, 1, "z".into()), (0, 0, "z".into()), (2, 3, "z".into())]);
+    }
+}
