@@ -51,6 +51,7 @@ use crate::penalty::Penalty;
 use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState};
 use crate::sparse_sharding::check_sparse;
 use crate::staleness::max_delay;
+use cg::Selection;
 use cg::sharded::ShardedCg;
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -135,8 +136,8 @@ pub struct Lasso {
     sharded_cg: Option<Box<ShardedCg>>,
     /// A second model that selects λ by cross-validation before `solver` starts, if no penalty is given.
     lambda_selector: Option<Box<Lasso>>,
-    /// The λ that `lambda_selector` chose, and its cross-validated RMSE.
-    selected_lambda: OnceLock<[f64; 2]>,
+    /// The result of `lambda_selector`.
+    selected_lambda: OnceLock<Selection>,
     /// The coefficients of a parent, from which the conjugate gradient solver starts.
     initial_weights: Option<Vec<f64>>,
 }
@@ -220,7 +221,7 @@ impl Lasso {
 
     /// Returns the settings with the selected λ, if there is one.
     fn resolved_config(&self) -> Config {
-        let selected_lambda = self.selected_lambda.get().map(|[lambda, _]| *lambda);
+        let selected_lambda = self.selected_lambda.get().map(|selection| selection.lambda);
         Config { lambda: self.config.lambda.or(selected_lambda), ..self.config.clone() }
     }
 
@@ -481,13 +482,17 @@ impl Algorithm for Lasso {
             ("nonzeros", nonzeros as f64),
             ("train_rmse", mean_squared_error(train).sqrt()),
         ];
-        if let Some([lambda, rmse]) = self.cv_selection(params) {
+        if let Some(Selection { lambda, rmse, .. }) = self.cv_selection(params) {
             // Until the first λ has been scored, the model is a constant, which fits held-out rows no better.
             let rmse = if rmse > 0.0 { rmse } else { mean_squared_error(train).sqrt() };
             metrics.extend([("lambda", lambda), ("cv_rmse", rmse)]);
         }
         metrics.extend(test.map(|test| ("test_rmse", mean_squared_error(test).sqrt())));
         Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
+    }
+
+    fn result_warning(&self, params: &Params) -> Option<String> {
+        self.cv_selection(params)?.warning()
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
@@ -719,11 +724,10 @@ impl Lasso {
         }
     }
 
-    /// Returns the λ that cross-validation chose and its RMSE, unless the penalty is explicit.
-    fn cv_selection(&self, params: &Params) -> Option<[f64; 2]> {
-        let state = params.table::<f64>(STATE).row(0);
-        match &self.cg {
-            Some(settings) => settings.selects_penalty().then(|| [state[LAMBDA], state[cg::CV_RMSE]]),
+    /// Returns the result of the cross-validation, unless the penalty is explicit.
+    fn cv_selection(&self, params: &Params) -> Option<Selection> {
+        match self.cg() {
+            Some(cg) => cg.settings.selects_penalty().then(|| cg.selection(params)),
             None => self.selected_lambda.get().copied(),
         }
     }

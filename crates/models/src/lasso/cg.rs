@@ -18,6 +18,8 @@ mod products;
 mod restriction;
 mod search;
 pub(super) mod sharded;
+#[cfg(test)]
+mod tests;
 mod totals;
 
 use super::settings::LassoSettings;
@@ -58,13 +60,39 @@ const FOLDS_SUMMED: usize = 5;
 /// The total penalty of the best coefficients.
 pub(super) const PENALTY: usize = 6;
 /// The cross-validated RMSE of the best coefficients.
-pub(super) const CV_RMSE: usize = 7;
+const CV_RMSE: usize = 7;
 const STATE_FIELDS: usize = 8;
+
+/// The maximum number of clocks for the final fit of [`select_lambda`], which serves only to check the folds.
+const MAX_SELECTOR_REFIT_CLOCKS: usize = 150;
 
 /// The key of the sum that distinguishes training clocks from the clocks of `begin`.
 const TRAINING_STEPS: &str = "cg_steps";
 /// The key of the weighted sums of squared errors on the held-out rows, by fold.
 const HELD_OUT_ERRORS: &str = "cg_held_out_errors";
+
+/// The result of the cross-validation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Selection {
+    pub(super) lambda: f64,
+    pub(super) rmse: f64,
+    /// See [`Search::has_unconverged_folds`].
+    has_unconverged_folds: bool,
+}
+
+impl Selection {
+    /// Returns a warning if the result cannot be trusted.
+    pub(super) fn warning(self) -> Option<String> {
+        let Selection { lambda, rmse, .. } = self;
+        self.has_unconverged_folds.then(|| {
+            format!(
+                "the cross-validation did not converge at lambda {lambda:.2e}, so cv_rmse {rmse:.3e} is too high and another \
+                 lambda may be better; if some columns are nearly identical, such as start and end times, replace one of \
+                 them with their difference, or measure the error with --validation"
+            )
+        })
+    }
+}
 
 /// The solver, as a view of the model.
 pub(super) struct Cg<'a> {
@@ -124,6 +152,19 @@ impl Cg<'_> {
 
     fn load(&self, params: &Params, columns: &UsedColumns) -> Search {
         Search::load(columns, self.fits(), params.table::<f64>(SEARCH).row(0))
+    }
+
+    /// Returns the result of the cross-validation so far.
+    pub(super) fn selection(&self, params: &Params) -> Selection {
+        let state = params.table::<f64>(STATE).row(0);
+        let has_unconverged_folds = match self.model.sharded_cg {
+            Some(_) => params.table::<f64>(sharded::UNCONVERGED_FOLDS).row(0)[0] > 0.0,
+            None => {
+                state[HAS_GAP] > 0.0
+                    && has_unconverged_folds(&self.load(params, &self.columns(params)), params)
+            }
+        };
+        Selection { lambda: state[LAMBDA], rmse: state[CV_RMSE], has_unconverged_folds }
     }
 
     /// Returns whether the next clock computes products with the rows.
@@ -254,18 +295,28 @@ fn publish_summary(search: &Search, target_center: f64, sums: [f64; 3], params: 
         (f64::from(search.is_penalty_final()), f64::from(search.is_finished()));
 }
 
+/// Calls [`Search::has_unconverged_folds`] with the objective that [`publish_summary`] has written.
+fn has_unconverged_folds(search: &Search, params: &Params) -> bool {
+    search.has_unconverged_folds(params.table::<f64>(PATH).row(0)[2])
+}
+
 /// Runs the cross-validation of `lambda_selector` before training, for the solvers that cannot cross-validate.
-/// Returns the selected λ and its cross-validated RMSE.
 ///
 /// # Errors
 /// Returns an error if a block cannot be read or is invalid.
-pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Result<[f64; 2]> {
+pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Result<Selection> {
     let Plan { tables, rounds, .. } = lambda_selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
     let is_sent = |table: &usize| data.is_partitioned() && !END_CLOCK_TABLES.contains(table);
     let sent: Vec<usize> = (0..params.replicas.len()).filter(is_sent).collect();
-    while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
+    let (state, mut refit_clocks) =
+        (|params: &Params, field: usize| params.table::<f64>(STATE).row(0)[field], 0);
+    while state(&params, LAMBDAS_SOLVED) == 0.0
+        && refit_clocks < MAX_SELECTOR_REFIT_CLOCKS
+        && (clock == 0 || block_count > 0)
+    {
+        refit_clocks += usize::from(state(&params, HAS_GAP) > 0.0);
         let pass = Pass { tables: copy_tables(&sent, &params), sums: Sums::default(), block_count };
         let pass = data.fold(pass, |pass, for_each_block| {
             load_tables(&sent, &pass.tables, &mut params)?;
@@ -286,8 +337,7 @@ pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Resul
         lambda_selector.end_clock(&pass.sums, &mut params)?;
         clock += 1;
     }
-    let state = params.table::<f64>(STATE).row(0);
-    Ok([state[LAMBDA], state[CV_RMSE]])
+    Ok(lambda_selector.cg().expect("a selector has solver=cg").selection(&params))
 }
 
 /// The state of one pass of [`select_lambda`] over the data, which moves from rank to rank.

@@ -30,7 +30,7 @@ const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// The number of products after which proximal steps give way to conjugate gradients, which suit correlated columns better.
 const MAX_PROXIMAL_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
-/// The number of products after which a fit of the cross-validation counts as stalled; see [`Fit::may_cross_zero`].
+/// The number of products after which a fit of the cross-validation counts as stalled; see [`Fit::is_stalled`].
 const STALLED_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
 /// The length of the first proximal step, and the maximum one. A length of 1 solves for uncorrelated columns.
 const FIRST_PROXIMAL_LENGTH: f64 = 0.5;
@@ -80,6 +80,11 @@ enum Phase {
 enum Pending {
     TrainingError,
     Step,
+    /// Whether to take a step of this `length` although it changes signs. `step` holds its [`Fit::step_totals`].
+    Crossing {
+        step: Totals,
+        length: f64,
+    },
     Direction,
 }
 
@@ -105,7 +110,9 @@ pub(super) struct Fit {
     pub(super) train_error: f64,
     /// The weighted sum of squared errors on the held-out rows.
     pub(super) held_out_squared_error: f64,
-    pub(super) relative_gap: f64,
+    /// For the fit on all rows, the relative gap of the final fit. For a fold, the objective that it reached at the best λ.
+    /// They share a field to preserve the checkpoint format.
+    pub(super) progress: f64,
     /// The last product, divided by `total_weight`. This and the next field are used only within a clock.
     #[serde(skip)]
     product: Vec<f64>,
@@ -141,7 +148,7 @@ impl Fit {
             &mut self.target_std_dev,
             &mut self.train_error,
             &mut self.held_out_squared_error,
-            &mut self.relative_gap,
+            &mut self.progress,
         ] {
             visit(Part::Scalars(std::slice::from_mut(value)));
         }
@@ -169,6 +176,11 @@ impl Fit {
     /// Starts minimizing from the current coefficients.
     pub(super) fn start(&mut self) {
         (self.product_count, self.previous_norm_squared, self.pending) = (0, 0.0, Some(Pending::Direction));
+    }
+
+    /// Continues minimizing without a restart, for as many products as remain to a fit that has just [stalled](Fit::is_stalled).
+    pub(super) fn continue_stalled(&mut self) {
+        (self.product_count, self.pending) = (STALLED_PRODUCTS, Some(Pending::Direction));
     }
 
     /// Requests the gradient of all columns, after [`Fit::expand`].
@@ -299,6 +311,7 @@ impl Fit {
             Some(Pending::TrainingError) => Totals::with_sums([dot(&self.weights, &self.product)]),
             Some(Pending::Step) if self.phase == Phase::Proximal => self.proximal_totals(objective),
             Some(Pending::Step) => self.step_totals(objective),
+            Some(Pending::Crossing { length, .. }) => self.crossing_totals(objective, length),
             Some(Pending::Direction) => self.gradient_totals(objective),
         }
     }
@@ -318,6 +331,12 @@ impl Fit {
             Some(Pending::Step) if self.phase == Phase::Project => self.try_projection(totals),
             Some(Pending::Step) if self.phase == Phase::Proximal => self.take_proximal_step(totals),
             Some(Pending::Step) => self.line_search(objective, totals),
+            Some(Pending::Crossing { step, length }) => {
+                // The penalty beyond zero may take back at most half of the step's gain.
+                let gain = -0.5 * step.sums[0] * length;
+                let crosses_zero = 2.0 * objective.penalty.l1 * totals.sums[0] <= 0.5 * gain;
+                self.take_step(objective, &step, length, crosses_zero);
+            }
             Some(Pending::Direction) => self.choose_direction(objective, totals),
         }
     }
@@ -406,16 +425,23 @@ impl Fit {
         if curvature <= min_curvature && max_length.is_infinite() {
             // The columns are collinear along this direction, so following it would only fit their rounding
             // errors.
-            if objective.source != ProductSource::WorkingSet {
-                self.relative_gap = 0.0;
+            if objective.tolerance.is_some() && objective.source != ProductSource::WorkingSet {
+                self.progress = 0.0;
             }
             self.phase = Phase::Evaluate;
             return;
         }
         let optimal_length = (-slope / curvature.max(min_curvature)).max(0.0);
-        let crosses_zero =
-            optimal_length > max_length && self.may_cross_zero(objective, optimal_length, slope);
-        let max_length = if crosses_zero { f64::INFINITY } else { max_length };
+        if optimal_length > max_length && self.is_stalled(objective) && !objective.positive {
+            self.pending = Some(Pending::Crossing { step: *totals, length: optimal_length });
+        } else {
+            self.take_step(objective, totals, optimal_length, false);
+        }
+    }
+
+    /// Moves along the direction by `optimal_length`. Unless it `crosses_zero`, the step ends where a coefficient reaches zero.
+    fn take_step(&mut self, objective: &Objective, totals: &Totals, optimal_length: f64, crosses_zero: bool) {
+        let max_length = if crosses_zero { f64::INFINITY } else { totals.minimum };
         let length = optimal_length.min(max_length);
         for (weight, direction) in self.weights.iter_mut().zip(&self.direction) {
             let reaches_zero = !crosses_zero && objective.length_to_zero(*weight, *direction) <= length;
@@ -433,22 +459,21 @@ impl Fit {
         }
     }
 
-    /// Returns whether a stalled fit should take a step of this `length` and `slope` although it changes signs.
+    /// Returns whether a fit of the cross-validation has needed so many products that it must avoid restarts.
     ///
-    /// Nearly identical columns need several steps without a restart, which a coefficient near zero can prevent forever. A step
-    /// qualifies if the penalty beyond zero takes back at most half of its gain. Only Gram matrices hold all columns for that sum.
-    fn may_cross_zero(&self, objective: &Objective, length: f64, slope: f64) -> bool {
-        let is_stalled = objective.tolerance.is_none() && self.product_count >= STALLED_PRODUCTS;
-        if !is_stalled || objective.source != ProductSource::Grams || objective.positive {
-            return false;
-        }
+    /// Nearly identical columns need several steps without a restart, which a coefficient near zero can prevent forever. A
+    /// stalled fit therefore lets steps change signs or, with `positive`, holds coefficients at zero until the others converge.
+    fn is_stalled(&self, objective: &Objective) -> bool {
+        objective.tolerance.is_none() && self.product_count >= STALLED_PRODUCTS
+    }
+
+    /// Returns the total distance by which a step of this `length` moves the scaled coefficients beyond zero.
+    fn crossing_totals(&self, objective: &Objective, length: f64) -> Totals {
         let beyond_zero = |((column, weight, _), direction): ((&Column, f64, f64), &f64)| {
             let remaining_length = (length - objective.length_to_zero(weight, *direction)).max(0.0);
             remaining_length * direction.abs() * objective.scale(column)
         };
-        let distance: f64 = self.coefficients(objective).zip(&self.direction).map(beyond_zero).sum();
-        let gain = -0.5 * slope * length;
-        2.0 * objective.penalty.l1 * distance <= 0.5 * gain
+        Totals::with_sums([self.coefficients(objective).zip(&self.direction).map(beyond_zero).sum()])
     }
 
     fn try_projection(&mut self, totals: &Totals) {
@@ -500,11 +525,11 @@ impl Fit {
             *totals;
         let has_converged = match objective.tolerance {
             Some(tolerance) if objective.source == ProductSource::WorkingSet => {
-                self.gap(objective, totals) <= tolerance.max(WORKING_SET_GAP_RATIO * self.relative_gap)
+                self.gap(objective, totals) <= tolerance.max(WORKING_SET_GAP_RATIO * self.progress)
             }
             Some(tolerance) => {
-                self.relative_gap = self.gap(objective, totals);
-                self.relative_gap <= tolerance
+                self.progress = self.gap(objective, totals);
+                self.progress <= tolerance
             }
             None => {
                 nonzero_norm + zero_norm <= COARSE_GRADIENT.powi(2) * penalty_norm
@@ -522,7 +547,10 @@ impl Fit {
         if is_sparse && is_coarse_lasso && self.product_count < MAX_PROXIMAL_PRODUCTS {
             return self.choose_proximal_step(objective);
         }
-        let releases_zeros = zero_norm > nonzero_norm;
+        let converged_norm =
+            (COARSE_GRADIENT.powi(2) * penalty_norm).max(COARSE_CORRELATION.powi(2) * self.train_error);
+        let holds_zeros = objective.positive && self.is_stalled(objective) && nonzero_norm > converged_norm;
+        let releases_zeros = zero_norm > nonzero_norm && !holds_zeros;
         let momentum = if releases_zeros || self.previous_norm_squared == 0.0 {
             0.0
         } else {

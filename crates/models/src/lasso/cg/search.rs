@@ -3,6 +3,9 @@
 //! The search compares one or two [`Scaling`]s of the columns. For each of them, the fits of all folds step
 //! through a decreasing sequence of λs together, each starting from its previous solution. A fit on all rows
 //! accompanies them, so the best model so far is always available.
+//!
+//! Without Gram matrices, a sequence ends once the held-out error rises. The error falls again at a much smaller λ if the
+//! difference of two nearly identical columns predicts the target, so the search finally *probes* the smallest λ.
 
 use super::columns::{Column, UsedColumns, expand, gather, scatter};
 use super::fit::{Fit, Part, Request};
@@ -38,6 +41,15 @@ const INTERPOLATION: f64 = 1e-3;
 /// The ratio of a mean squared error to the square of its terms below which it is measured on the rows. Gram matrices
 /// of a million rows give it with an error of about 1e-14 times that square.
 const MIN_GRAM_ERROR: f64 = 1e-10;
+/// A bound on the rounding error of a fit's objective, relative to the square of the terms of its residual.
+const OBJECTIVE_ROUNDING: f64 = 1e-13;
+/// The minimum number of rows per column for a probe, below which least squares overfits.
+const MIN_PROBE_ROWS_PER_COLUMN: usize = 2;
+/// A probe must reduce the best held-out error to this fraction to be chosen, and again for each further attempt.
+const PROBE_ERROR_RATIO: f64 = 0.95;
+/// The folds count as unconverged if their objective exceeds that of the final fit by this fraction of the final objective
+/// and of half the held-out error. That inflates the held-out RMSE by about half this fraction.
+const MAX_FOLD_EXCESS: f64 = 0.02;
 
 /// The settings and statistics that stay fixed during a run.
 #[derive(Clone, Copy)]
@@ -95,6 +107,8 @@ enum Stage {
     Finished,
     /// Waiting for a pass over the rows that measures the held-out errors of the current λ.
     Measure,
+    /// Trying the smallest λ after the last sequence has ended early.
+    Probe,
 }
 
 /// A model trained on all rows, with its mean squared errors.
@@ -156,6 +170,7 @@ impl Search {
             Stage::Refit,
             Stage::Finished,
             Stage::Measure,
+            Stage::Probe,
         ];
         self.stage = stages.get(stage).copied().unwrap_or(Stage::Finished);
         for value in [&mut self.lambda, &mut self.min_error, lambda, train_error, held_out_error] {
@@ -210,7 +225,19 @@ impl Search {
     }
 
     pub(super) fn relative_gap(&self) -> f64 {
-        if self.is_penalty_final() { self.fits[0].relative_gap } else { 1.0 }
+        if self.is_penalty_final() { self.fits[0].progress } else { 1.0 }
+    }
+
+    /// Returns whether the folds stopped far from their optima at the best λ, given the `objective` of the best model.
+    ///
+    /// Every row is in the same number of folds' fits, so their mean objective equals `objective` at the best model, and is lower
+    /// at their optima. A higher one therefore proves that they did not converge.
+    pub(super) fn has_unconverged_folds(&self, objective: f64) -> bool {
+        let weighted_sum = |term: fn(&Fit) -> f64| -> f64 {
+            self.fits[1..].iter().map(|fit| fit.total_weight * term(fit)).sum()
+        };
+        let limit = objective + MAX_FOLD_EXCESS * objective.max(0.5 * self.best.held_out_error);
+        self.is_penalty_final() && weighted_sum(|fit| fit.progress) > weighted_sum(|_| 1.0) * limit
     }
 
     /// Returns whether the search waits for [`Search::receive_held_out_errors`].
@@ -227,7 +254,7 @@ impl Search {
     pub(super) fn receive_held_out_errors(&mut self, problem: &Problem, errors: [f64; FOLDS]) {
         self.fits[1..].iter_mut().zip(errors).for_each(|(fit, error)| fit.held_out_squared_error = error);
         self.stage = Stage::CrossValidate;
-        self.finish_lambda(problem, &self.totals(problem)[0]);
+        self.finish_lambda(problem, &self.totals(problem));
     }
 
     /// Returns the vector that each fit needs multiplied.
@@ -312,7 +339,7 @@ impl Search {
     fn totals(&self, problem: &Problem) -> Vec<Totals> {
         let objective = self.objective(problem);
         match self.are_fits_idle() {
-            true => vec![solution_totals(&self.fits[0], &objective)],
+            true => self.fits.iter().map(|fit| solution_totals(fit, &objective)).collect(),
             false => self.fits.iter().map(|fit| fit.totals(&objective)).collect(),
         }
     }
@@ -329,8 +356,11 @@ impl Search {
         }
         match self.stage {
             Stage::Initialize => self.start_sequence(problem, &totals[0]),
-            Stage::CrossValidate if !self.is_held_out_error_accurate(problem) => self.stage = Stage::Measure,
-            Stage::CrossValidate => self.finish_lambda(problem, &totals[0]),
+            Stage::CrossValidate if !self.is_held_out_error_accurate(problem, totals) => {
+                self.stage = Stage::Measure
+            }
+            Stage::CrossValidate => self.finish_lambda(problem, totals),
+            Stage::Probe => self.finish_probe(totals),
             Stage::Restore => {
                 self.fits[0].start();
                 self.stage = Stage::Refit;
@@ -386,23 +416,18 @@ impl Search {
     /// Returns whether [`Search::held_out_error`] is far above its rounding error. With Gram matrices, it is a sum of
     /// products of the terms of the residual. These cancel if the fit is nearly exact, or if similar columns have large
     /// coefficients of opposite signs.
-    fn is_held_out_error_accurate(&self, problem: &Problem) -> bool {
-        let magnitude = |fit: &Fit| {
-            let terms =
-                fit.weights.iter().zip(problem.columns).map(|(weight, column)| weight.abs() * column.std_dev);
-            terms.sum::<f64>() + fit.target_std_dev
-        };
+    fn is_held_out_error_accurate(&self, problem: &Problem, solutions: &[Totals]) -> bool {
+        let squares = self.fits.iter().zip(solutions).map(|(fit, solution)| squared_terms(fit, solution));
         problem.source != ProductSource::Grams
-            || self.held_out_error()
-                >= MIN_GRAM_ERROR * self.fits.iter().map(magnitude).fold(0.0, f64::max).powi(2)
+            || self.held_out_error() >= MIN_GRAM_ERROR * squares.fold(0.0, f64::max)
     }
 
-    /// Scores the current λ and moves on to the next λ, the next scaling or the final fit.
-    fn finish_lambda(&mut self, problem: &Problem, solution: &Totals) {
-        let error = self.held_out_error();
+    /// Scores the current λ and moves on to the next λ, the next scaling, the probe or the final fit.
+    fn finish_lambda(&mut self, problem: &Problem, solutions: &[Totals]) {
+        let (error, solution) = (self.held_out_error(), &solutions[0]);
         let is_first = self.scaling == 0 && self.min_error == f64::MAX;
         if is_first || error < self.best.held_out_error {
-            self.save_best(error);
+            self.select_lambda(solutions, error);
         }
         self.lambdas_since_min = if error < self.min_error { 0 } else { self.lambdas_since_min + 1 };
         self.min_error = self.min_error.min(error);
@@ -413,18 +438,65 @@ impl Search {
             let zeros = vec![0.0; problem.columns.len()];
             self.fits.iter_mut().for_each(|fit| fit.reset(&zeros));
             (self.stage, self.scaling) = (Stage::Initialize, self.scaling + 1);
+        } else if let Some(lambda) = self.probe_lambda(problem, solution) {
+            self.stage = Stage::Probe;
+            self.start_lambda(lambda);
+            self.fits.iter_mut().for_each(Fit::continue_stalled);
         } else {
-            self.fits[0].reset(&self.best.weights);
-            (self.stage, self.scaling, self.lambda) = (Stage::Restore, self.best.scaling, self.best.lambda);
+            self.restore_best();
         }
+    }
+
+    /// Returns the smallest penalties that have an effect.
+    fn min_penalty(&self, solution: &Totals) -> Penalty {
+        let std_dev = solution.minimum;
+        Penalty {
+            l1: MIN_PENALTY * std_dev * self.fits[0].target_std_dev,
+            l2: MIN_PENALTY * std_dev * std_dev,
+        }
+    }
+
+    /// Returns the smallest λ that has an effect, if it is below the current one and could reveal a difference of numeric columns.
+    fn probe_lambda(&self, problem: &Problem, solution: &Totals) -> Option<f64> {
+        let (Penalty { l1, l2 }, ratio) = (self.min_penalty(solution), problem.settings.l1_ratio);
+        let Totals { sums: [_, _, numeric_columns, ..], .. } = *solution;
+        let lambda = (l1 / ratio).min(l2 / (1.0 - ratio));
+        let is_tall = problem.rows >= MIN_PROBE_ROWS_PER_COLUMN * problem.column_count;
+        (is_tall && numeric_columns >= 2.0 && lambda > 0.0 && lambda < self.lambda).then_some(lambda)
+    }
+
+    /// Scores the probe, and continues it as long as it improves substantially on the best model.
+    fn finish_probe(&mut self, solutions: &[Totals]) {
+        let error = self.held_out_error();
+        if error < PROBE_ERROR_RATIO * self.best.held_out_error {
+            self.select_lambda(solutions, error);
+            self.fits.iter_mut().for_each(Fit::continue_stalled);
+        } else {
+            self.restore_best();
+        }
+    }
+
+    /// Makes the current λ the best one, and records the objectives of the folds, less their rounding errors.
+    fn select_lambda(&mut self, solutions: &[Totals], held_out_error: f64) {
+        self.save_best(held_out_error);
+        for (fit, solution) in self.fits.iter_mut().zip(solutions).skip(1) {
+            let Totals { sums: [_, _, _, penalty, ..], .. } = *solution;
+            fit.progress =
+                0.5 * fit.train_error + penalty - OBJECTIVE_ROUNDING * squared_terms(fit, solution);
+        }
+    }
+
+    /// Returns to the best model for the final fit.
+    fn restore_best(&mut self) {
+        self.fits[0].reset(&self.best.weights);
+        (self.stage, self.scaling, self.lambda) = (Stage::Restore, self.best.scaling, self.best.lambda);
     }
 
     fn ends_sequence(&self, problem: &Problem, solution: &Totals, error: f64) -> bool {
         let (objective, fit) = (problem.objective(self.scaling, self.lambda), &self.fits[0]);
-        let Penalty { l1, l2 } = objective.penalty;
-        let Totals { sums: [_, nonzeros, ..], minimum: std_dev, .. } = *solution;
-        let has_effect =
-            l1 > MIN_PENALTY * std_dev * fit.target_std_dev || l2 > MIN_PENALTY * std_dev * std_dev;
+        let (Penalty { l1, l2 }, min_penalty) = (objective.penalty, self.min_penalty(solution));
+        let Totals { sums: [_, nonzeros, ..], .. } = *solution;
+        let has_effect = l1 > min_penalty.l1 || l2 > min_penalty.l2;
         let is_saturated = l1 > 0.0 && 2 * nonzeros as usize > problem.column_count.min(problem.rows);
         let fits_within = |fraction: f64| objective.is_wide && fit.train_error < fraction * error;
         let overfits = self.lambdas_since_min >= PATIENCE
@@ -441,8 +513,15 @@ impl Search {
     }
 }
 
-/// Returns the total variance of the usable columns after scaling, and the number of nonzero coefficients. The maximum is of
-/// [`Objective::steepness`], and the minimum of the scaled standard deviations.
+/// Returns the square of the total magnitude of the terms of a fit's residual, given its [`solution_totals`].
+fn squared_terms(fit: &Fit, solution: &Totals) -> f64 {
+    let Totals { sums: [.., terms, _], .. } = *solution;
+    (terms + fit.target_std_dev).powi(2)
+}
+
+/// Returns five sums over the usable columns: their variance after scaling, the numbers of nonzero coefficients and of numeric
+/// columns, the penalty, and the magnitudes of the terms of a prediction. The maximum is of [`Objective::steepness`], and the
+/// minimum of the scaled standard deviations.
 fn solution_totals(fit: &Fit, objective: &Objective) -> Totals {
     let mut totals = Totals { minimum: f64::INFINITY, ..Totals::default() };
     for (column, weight, gradient) in fit.coefficients(objective).filter(|(column, ..)| column.std_dev > 0.0)
@@ -451,7 +530,13 @@ fn solution_totals(fit: &Fit, objective: &Objective) -> Totals {
         totals.merge(&Totals {
             maxima: [objective.steepness(column, weight, gradient), 0.0],
             minimum: std_dev,
-            ..Totals::with_sums([std_dev * std_dev, f64::from(weight != 0.0)])
+            ..Totals::with_sums([
+                std_dev * std_dev,
+                f64::from(weight != 0.0),
+                f64::from(!column.is_indicator),
+                objective.penalty.value(weight * objective.scale(column)),
+                weight.abs() * column.std_dev,
+            ])
         });
     }
     totals

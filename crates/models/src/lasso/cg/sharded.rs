@@ -10,8 +10,8 @@ use super::products::Design;
 use super::restriction::{Restriction, View};
 use super::search::{Problem, Search};
 use super::totals::Totals;
-use super::{Cg, publish_summary};
-use crate::lasso::{Lasso, moments};
+use super::{Cg, has_unconverged_folds, publish_summary};
+use crate::lasso::{COLUMN_SUMS, Lasso, moments};
 use dunlin::sharding::{ShardGroup, Sharded, first_states};
 use dunlin::table::vec_to_fill;
 use dunlin::{Block, Params, Result, Sums};
@@ -24,6 +24,9 @@ const STATISTICS_VECTORS: usize = 10;
 /// The largest fraction of the columns for which a working set is used. A restricted search then needs no more memory
 /// than a complete one.
 const MAX_WORKING_SET_FRACTION: f64 = 0.5;
+
+/// The table whose only value is 1 if the folds did not converge. This solver keeps the sums of the columns in its lanes.
+pub(super) const UNCONVERGED_FOLDS: usize = COLUMN_SUMS;
 
 /// The sharded solver for a model with `solver=cg`.
 #[derive(Clone, Debug)]
@@ -188,6 +191,8 @@ impl Sharded for ShardedCg {
         let shards: Vec<_> = lanes.iter_mut().map(|lane| lane.split(&solver)).collect();
         let sums = group.sum_each(|lane, _| shards[lane].0.best.sums(&shards[lane].1))?;
         publish_summary(&lanes[0].search, lanes[0].statistics.target_center, sums, params);
+        let is_unconverged = has_unconverged_folds(&lanes[0].search, params);
+        params.table_mut::<f64>(UNCONVERGED_FOLDS).row_mut(0)[0] = f64::from(is_unconverged);
         Ok(())
     }
 
