@@ -9,6 +9,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -79,7 +80,7 @@ class Backend:
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
         _wrap([dist], "get_backend", self._get_backend)
-        _wrap([distributed_c10d, dist], "monitored_barrier", lambda *_, **__: unsupported("monitored_barrier"))
+        _wrap([distributed_c10d, dist], "monitored_barrier", _monitored_barrier)
         # The function `spawn` hides the module with that name.
         spawners = [sys.modules["torch.multiprocessing.spawn"], torch.multiprocessing]
         _wrap(spawners, "start_processes", self._start_processes)
@@ -360,6 +361,14 @@ def _run_hook(reduce: Callable[[Any], torch.Tensor], bucket: Any) -> Any:
 
 # DistributedDataParallel rejects a hook whose annotations are strings.
 _run_hook.__annotations__ = {}
+
+
+def _monitored_barrier(
+    _: object, /, group: Any = None, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
+) -> None:
+    """Replace PyTorch's function, which accepts only Gloo."""
+    timeout = timedelta(seconds=timeout) if isinstance(timeout, int | float) else timeout
+    (group or distributed_c10d._get_default_group()).monitored_barrier(timeout, wait_all_ranks)
 
 
 def _reject_second_hook(ddp: Any, /, *_: Any, **__: Any) -> None:

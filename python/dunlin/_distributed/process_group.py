@@ -6,7 +6,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial, reduce
+from functools import partial, reduce, wraps
 from typing import Any, NoReturn, TypeVar
 
 import numpy as np
@@ -53,6 +53,20 @@ def unsupported(feature: str) -> NoReturn:
 
 def _rejected(feature: str) -> Callable[..., NoReturn]:
     return lambda *_, **__: unsupported(feature)
+
+
+def _with_overloads(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a collective that takes lists and an options object accept PyTorch's other signatures too."""
+
+    @wraps(method)
+    def dispatch(group: ProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        is_general = all(isinstance(arg, list | tuple) or type(arg).__name__.endswith("Options") for arg in args)
+        if is_general and kwargs.keys() <= {"opts"}:
+            return method(group, *args, **kwargs)
+        # The base class converts the arguments, and then calls this function again.
+        return getattr(ProcessGroup, method.__name__)(group, *args, **kwargs)
+
+    return dispatch
 
 
 def is_called_from(function: str) -> bool:
@@ -129,7 +143,13 @@ class ElasticProcessGroup(ProcessGroup):
             self.run("barrier()", list)
         return _finish([], [])
 
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Wait for the other ranks, as Lightning does around ``prepare_data``. A rank that hangs counts as failed."""
+        with self._job.waiting_at_least(timeout):
+            self.barrier()
+
     @eager
+    @_with_overloads
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         # Lightning's SIGTERM handler discards the result, and the other ranks may be in any collective.
         if tensors[0].numel() == 1 and is_called_from("_sigterm_notifier_fn"):
@@ -137,27 +157,29 @@ class ElasticProcessGroup(ProcessGroup):
         return _finish(tensors, [self._broadcast("broadcast", tensor, tensor, opts.rootRank) for tensor in tensors])
 
     @eager
+    @_with_overloads
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
         like = outputs[0].expand(self.size(), *outputs[0].shape)
         parts = self._broadcast("scatter", torch.stack(inputs[0]) if inputs else like, like, opts.rootRank)
         return _finish(outputs, [parts[self.rank()]])
 
     @eager
-    def allreduce(self, tensors: Tensor | list[Tensor], opts: Any = None) -> Any:
-        if isinstance(tensors, Tensor):  # as in `ddp.join()` with `find_unused_parameters`
-            tensors = [tensors]
+    @_with_overloads
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         op = ReduceOp.SUM if opts is None else opts.reduceOp
         return _finish(tensors, [self._reduce("all_reduce", tensor, op) for tensor in tensors])
 
     allreduce_coalesced = allreduce
 
     @eager
+    @_with_overloads
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
         results = [self._reduce(f"reduce(dst={opts.rootRank})", tensor, opts.reduceOp) for tensor in tensors]
         self._check_root("reduce", opts.rootRank)
         return _finish(tensors, results if self.rank() == opts.rootRank else tensors)
 
     @eager
+    @_with_overloads
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
         return _finish(outputs[0], self._gather("all_gather", inputs[0]))
 
@@ -174,6 +196,7 @@ class ElasticProcessGroup(ProcessGroup):
     allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     @eager
+    @_with_overloads
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
         parts = self._gather(f"gather(dst={opts.rootRank})", inputs[0])
         self._check_root("gather", opts.rootRank)

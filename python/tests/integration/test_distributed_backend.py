@@ -83,9 +83,27 @@ def collectives():
     return [*results, total if rank == 1 else None, copied, part, whole, parts, at_root, objects]
 
 
-def test_collectives_match_gloo():
-    expected = launch(in_group, None, collectives, ranks=3)
-    torch.testing.assert_close(launch(in_group, Settings(), collectives, ranks=3), expected, rtol=0, atol=0)
+def methods_of_the_group():
+    group, rank = dist.group.WORLD, dist.get_rank()
+    own = torch.arange(9.0).view(3, 3) * (rank + 1)
+    copied, largest, listed, total, part = (own.clone() for _ in range(5))
+    parts, at_root = list(torch.zeros(3, 3, 3)), list(torch.zeros(3, 3, 3))
+    group.broadcast(copied, 2).wait()
+    group.allreduce(largest, dist.ReduceOp.MAX).wait()
+    group.allreduce([listed], op=dist.ReduceOp.PRODUCT).wait()
+    group.reduce(total, root=1).wait()
+    group.allgather(parts, own).wait()
+    group.gather(at_root if rank == 2 else [], own, 2).wait()
+    group.scatter(part, [own, own + 1, own + 2] if rank == 1 else [], 1).wait()
+    group.monitored_barrier()
+    dist.monitored_barrier(timeout=timedelta(seconds=60), wait_all_ranks=True)
+    return [copied, largest, listed, total if rank == 1 else None, parts, at_root, part]
+
+
+@pytest.mark.parametrize("function", [collectives, methods_of_the_group])
+def test_collectives_match_gloo(function):
+    expected = launch(in_group, None, function, ranks=3)
+    torch.testing.assert_close(launch(in_group, Settings(), function, ranks=3), expected, rtol=0, atol=0)
 
 
 class Branches(nn.Module):
@@ -1694,8 +1712,6 @@ def unsupported_features():
         dist.new_group([0])
     with rejected("use torch.distributed.checkpoint.save"):
         importlib.import_module("torch.distributed.checkpoint").async_save({})
-    with rejected("monitored_barrier is not supported"):
-        dist.monitored_barrier()
     with rejected("point-to-point"):
         dist.send(torch.zeros(1), 1 - launcher_rank())
     with rejected("all_to_all"):

@@ -15,6 +15,9 @@ class Module(lightning.LightningModule):
         super().__init__()
         self.network = Classifier()
 
+    def prepare_data(self):
+        """Do nothing. Lightning makes the other ranks wait for this hook in a new process group."""
+
     def training_step(self, batch):
         """Return the loss."""
         loss = self.network(**batch)["loss"]
