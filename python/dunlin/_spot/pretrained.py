@@ -4,7 +4,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -143,18 +143,38 @@ def _without_weights(build: Callable[..., nn.Module], dtype: torch.dtype, device
 
     with nn.modules.module.register_module_parameter_registration_hook(to_meta):
         model = build(dtype=dtype)
-    # Unlike the constructor, `from_pretrained` keeps some weights in float32, and since version 5 it freezes none.
+    # Unlike the constructor, `from_pretrained` keeps some weights in float32, and since version 5 it unfreezes most.
     float32_patterns, unfreezes = _float32_patterns(model, dtype), not transformers.__version__.startswith("4.")
+    has_frozen = not all(parameter.requires_grad for parameter in model.parameters())
+    frozen = _frozen_by_initialization(partial(build, dtype=dtype)) if unfreezes and has_frozen else set()
     replacements = {}
     for name, parameter in model.named_parameters():
         is_float = parameter.is_floating_point()
         is_float32 = is_float and any(re.search(pattern, name) for pattern in float32_patterns)
         value = placeholder(parameter.float() if is_float32 else parameter, device)
-        replacements[parameter] = nn.Parameter(value, parameter.requires_grad or (unfreezes and is_float))
+        replacements[parameter] = nn.Parameter(
+            value, parameter.requires_grad or (unfreezes and is_float and name not in frozen)
+        )
     for module in model.modules():
         for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             setattr(module, name, replacements[parameter])
+        for name, buffer in list(module.named_buffers(recurse=False)):
+            # This buffer was created from a parameter. Like all persistent ones, it gets its values from the leader.
+            if buffer.is_meta and name not in module._non_persistent_buffers_set:
+                setattr(module, name, torch.zeros_like(buffer, device=device))
     return model.to(device)
+
+
+def _frozen_by_initialization(build: Callable[[], Any]) -> set[str]:
+    """Returns the names of the parameters that `_init_weights` freezes, which `from_pretrained` calls after loading."""
+    # If this fails without values, the comparison with the leader's model reports any such parameter.
+    with suppress(Exception), torch.device("meta"):
+        model = build()
+        for parameter in model.parameters():
+            parameter.requires_grad_(parameter.is_floating_point())
+        model.initialize_weights()
+        return {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    return set()
 
 
 def _float32_patterns(model: nn.Module, dtype: torch.dtype) -> list[str]:

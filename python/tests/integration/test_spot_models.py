@@ -182,6 +182,8 @@ def test_pretrained_takes_the_loading_options_of_transformers(folder, monkeypatc
     [
         ("roformer", {"hidden_size": 24, "num_hidden_layers": 1}),  # its constructor freezes the positions
         ("t5", {"d_model": 8, "num_layers": 1}),  # it keeps some weights in float32
+        ("hrm_text", {"hidden_size": 24, "intermediate_size": 8}),  # its initialization freezes a weight again
+        ("ibert", {"hidden_size": 24, "num_hidden_layers": 1}),  # it creates buffers from its weights
     ],
 )
 def test_a_worker_builds_the_parameters_that_transformers_loads(architecture, settings, tmp_path, monkeypatch):
