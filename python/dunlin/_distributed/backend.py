@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import device_mesh, distributed_c10d
+from torch.distributed import utils as dist_utils
 from torch.distributed.algorithms import Join
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
@@ -98,6 +99,8 @@ class Backend:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
             _call_before(_NormBase, "reset_running_stats", self._before_use)  # New statistics must suit the average.
+            # Lightning copies the weights of rank 0 to the other ranks before it validates, tests or predicts.
+            _call_before(dist_utils, "_sync_module_states", lambda module, *_, **__: self._before_use(module))
             # These compute a weight before they delete its parameters, so a hook on the deletion would be too late.
             _call_before(parametrize, "remove_parametrizations", lambda module, *_, **__: self._before_use(module))
             for owner in (WeightNorm, SpectralNorm, prune.BasePruningMethod):

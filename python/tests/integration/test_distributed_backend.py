@@ -1699,6 +1699,23 @@ def test_steps_before_ddp_stay_local_as_with_gloo():
     torch.testing.assert_close(found, [(weights, 1) for weights, _ in expected])
 
 
+def train_and_copy_weights(averages_first):
+    from torch.distributed.utils import _sync_module_states
+
+    model = DistributedDataParallel(network := mlp())
+    train(model, sgd(model), map(batch, range(3)))
+    if averages_first:
+        network.eval()
+    _sync_module_states(network, dist.group.WORLD, 2**20, 0, [])  # as in Lightning's `validate`
+    network.eval()
+    return parameters(network)
+
+
+def test_copying_the_weights_of_rank_0_begins_with_an_average():
+    found, expected = (launch(in_group, Settings("local:8"), train_and_copy_weights, each) for each in (False, True))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
 def unsupported_features():
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
