@@ -48,7 +48,7 @@ impl DataPlaneLink {
         &self.name
     }
 
-    /// Returns the IP address at which other workers reach this one.
+    /// Returns the IP address or host name at which other workers reach this one.
     pub fn host(&self) -> &str {
         self.name.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']))
     }

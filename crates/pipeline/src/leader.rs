@@ -446,7 +446,12 @@ impl Leader {
         let other = self.worker_id(peer).filter(|other| *other != FULL_REPLICA);
         let (Some(other), true) = (other, self.members.get(id).is_some()) else { return Ok(()) };
         self.unreachable_count += 1;
-        let text = format!("the connection between machine {id} and machine {other} failed: {cause}");
+        let mut text = format!("the connection between machine {id} and machine {other} failed: {cause}");
+        // The latest report is handled first, but it may only be a consequence of the peer's.
+        let mut earlier = self.unreachable_reports.iter().filter(|(_, view, _)| *view == self.view());
+        if let Some((.., (_, _, cause))) = earlier.find(|(.., (reporter, ..))| *reporter == other) {
+            text += &format!("; machine {other} had reported: {cause}");
+        }
         self.events.push(Event::Remark { text });
         if self.unreachable_count > MAX_UNREACHABLE_REPORTS {
             self.send(other, PipelineMessage::Exit, &Arc::default());

@@ -57,7 +57,7 @@ def test_gloo_gives_the_result_of_one_process_despite_faults(tmp_path, workers, 
     assert {path.stem for path in tmp_path.glob("*.done")} == {"transfer"} | {
         fault.split("=")[0] for fault in faults.split()[1:]
     }
-    assert any("gloo: " in remark["text"] for remark in ledger(tmp_path / "run", "remark"))
+    assert any("gloo: connection reset" in remark["text"] for remark in ledger(tmp_path / "run", "remark"))
     assert "Traceback" not in result.stderr
     assert "terminate called" not in result.stderr
 
