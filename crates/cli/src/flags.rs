@@ -8,12 +8,14 @@
 
 mod kinds;
 mod limits;
+mod ranks;
 mod remote;
 mod resume;
 mod seen_items;
 mod validation;
 
 pub(crate) use limits::LimitArgs;
+pub(crate) use ranks::{RankArgs, log_on_rank_0};
 pub(crate) use remote::RemoteArgs;
 pub(crate) use seen_items::SeenItemsArgs;
 

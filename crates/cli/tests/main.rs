@@ -18,6 +18,7 @@ mod format_compat;
 mod fuzz_targets;
 mod hosts;
 mod inference;
+mod inference_ranks;
 mod layering;
 mod memory;
 mod migration;

@@ -251,14 +251,17 @@ impl Rendezvous {
 
     /// Runs `job` on this rank. Rank 0 returns the results of all ranks, and the others return an empty list.
     pub(crate) fn run<J: Job>(self, job: &J) -> Result<Vec<J::Out>> {
+        self.run_closure(|comm| {
+            let out = job.body(comm)?;
+            gather_results(comm, out)
+        })
+    }
+
+    /// Runs `body` on this rank. Its error or panic ends all ranks.
+    pub(crate) fn run_closure<T>(self, body: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
         let shared = self.detector.shared.clone();
         let mut comm = self.open()?;
-        let outcome = catch_panic(|| {
-            let out = job.body(&mut comm)?;
-            let results = gather_results(&mut comm, out)?;
-            comm.finish()?;
-            Ok(results)
-        });
+        let outcome = catch_panic(|| body(&mut comm).and_then(|result| comm.finish().map(|()| result)));
         // `comm` keeps the heartbeat thread alive so that it can notify the other ranks.
         outcome.map_err(|error| report_root_cause(error, &shared))
     }

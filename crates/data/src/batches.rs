@@ -76,6 +76,57 @@ impl Reader<'_> {
         self.read_blocks(Inputs::Files(files), files.bytes(), scratch, group)
     }
 
+    /// Lists `source` on the hosts of all ranks, and reads it with [`Reader::read_batches_part`]. Every rank gets
+    /// [`Notes::left_out`], and rank 0 the ID columns. Returns `None` on all ranks if `source` cannot be split.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read_batches`], or [`Error::Data`] if hosts have different copies of a file.
+    pub fn read_batches_on_ranks(
+        self,
+        source: &str,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<Option<(Batches, Notes)>> {
+        if source == "-" {
+            return Err(Error::Usage(
+                "standard input (-) cannot be read by several ranks; name a file".into(),
+            ));
+        }
+        let Some(files) = FileSet::list(source, None, group)? else { return Ok(None) };
+        let is_corpus =
+            group.all_reduce(matches!(self.find_corpus(source), Ok(Some(_))), |any, next| *any |= next)?;
+        if is_corpus || !files.is_splittable(self.options, group)? {
+            return Ok(None);
+        }
+        let differing_copies =
+            group.concat(files.find_differing_copy(group)?.map(String::from).into_iter().collect())?;
+        if let Some(file) = differing_copies.first() {
+            return Err(Error::Data(format!(
+                "{file} differs between hosts; files with the same name must be identical, so give different parts \
+                 different names"
+            )));
+        }
+        if let Some(id_columns) = self.id_columns
+            && files.is_columnar(group)?
+        {
+            // Rank 0 reads these columns later, from its own copies.
+            if files.is_spread_across_hosts() {
+                return Err(Error::Usage(format!(
+                    "--id-columns: rank 0 needs all Parquet or Arrow files of {source}; put them on shared storage, or \
+                     run the command on each host without --cluster"
+                )));
+            }
+            id_columns
+                .manifest
+                .get_or_init(|| self.list_files(source).map(|files| files.manifest()).unwrap_or_default());
+        }
+        let (batches, mut notes) = self.read_batches_part(&files, scratch, group)?;
+        notes.left_out = group.broadcast(0, Some(notes.left_out))?;
+        notes.add_remarks(files.empty_host_warning());
+        self.id_columns.map_or(Ok(()), |id_columns| id_columns.gather(scratch, group))?;
+        Ok(Some((batches, notes)))
+    }
+
     fn read_blocks(
         self,
         inputs: Inputs,
@@ -152,9 +203,23 @@ impl Batches {
         }
     }
 
+    /// Returns the number of rows in the blocks of each rank. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn rows_by_rank(&self, group: Group) -> Result<Vec<usize>> {
+        group.concat(vec![group.local_blocks(self.len()).map(|index| self.rows(index)).sum()])
+    }
+
     /// Returns the index of the block that holds the ratings of `user`. The blocks must be sorted by user.
     pub fn block_of_user(&self, user: usize) -> usize {
         self.0.data.blocks.partition_point(|block| block.end_row <= user).min(self.len().saturating_sub(1))
+    }
+
+    /// Returns the users of some `blocks`, which must be sorted by user.
+    pub fn users_of(&self, blocks: Range<usize>) -> Range<usize> {
+        let blocks = &self.0.data.blocks[blocks];
+        blocks.first().zip(blocks.last()).map_or(0..0, |(first, last)| first.first_row..last.end_row)
     }
 
     /// Returns a block with its contents.

@@ -2,12 +2,14 @@
 //!
 //! `group` has the basic collectives, such as broadcast and all-reduce. `assignment` has collectives that
 //! follow the order of the splits or blocks instead of that of the ranks. `unify` merges dictionaries.
-//! `exchange` sends records to other ranks in bounded memory, and `assembler` builds blocks from them.
+//! `exchange` sends records to other ranks in bounded memory, and `assembler` builds blocks from them. `stream`
+//! passes results to rank 0.
 
 mod assembler;
 mod assignment;
 mod exchange;
 mod group;
+mod stream;
 mod unify;
 
 pub(crate) use assembler::Assembler;

@@ -3,6 +3,8 @@
 //! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
 //! second time, which preserves the difference between integers and text.
 
+use crate::chunk_queue::ChunkQueue;
+use crate::collective::Group;
 use crate::column_lookup;
 use crate::columnar::{
     BatchFile, FileWarnings, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration,
@@ -15,20 +17,18 @@ use crate::messages::{join_truncated, unknown_name_error};
 use crate::parse::ParseResult;
 use crate::ratings::{find_training_user, is_user_name};
 use crate::splits::{FileSet, Manifest};
-use crate::{ChunkLocation, Schema, Scratch, ScratchFile, multi_file, storage, timestamp};
+use crate::{Schema, Scratch, ScratchFile, multi_file, storage, timestamp};
 use arrow_array::{Array, RecordBatch};
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_text::{Dialect, FieldSplitter, Separator};
+use serde_bytes::ByteBuf;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
-
-/// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// The length that marks a null value.
 const NULL: u32 = u32::MAX;
@@ -40,6 +40,8 @@ pub struct IdColumns {
     /// The values of each split of a text table, and whether it is the last one. Further splits may remain from an
     /// earlier attempt to parse the table.
     splits: Mutex<BTreeMap<usize, (Spool, bool)>>,
+    /// The rank that has parsed each split in the last attempt.
+    pub(crate) owners: OnceLock<Vec<usize>>,
     /// The versions of the Parquet or Arrow files from which the rows were read.
     pub(crate) manifest: OnceLock<Manifest>,
     /// The warnings about those files that came with the rows. An ID column may also be a feature.
@@ -48,56 +50,29 @@ pub struct IdColumns {
 }
 
 /// A queue of rows. Each value is stored as its length and its bytes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Spool {
-    file: Option<Arc<ScratchFile>>,
-    /// The rows before those in `tail`.
-    chunks: VecDeque<Chunk>,
-    tail: Vec<u8>,
+    values: ChunkQueue,
     rows: usize,
     /// The names of the columns in the output.
     names: Vec<String>,
 }
 
-#[derive(Debug)]
-enum Chunk {
-    Memory(Vec<u8>),
-    /// The location in the spool's file, and the length.
-    Disk(ChunkLocation, usize),
-}
-
 impl Spool {
     fn push(&mut self, value: Option<&[u8]>) {
-        self.tail.extend(value.map_or(NULL, |value| value.len() as u32).to_le_bytes());
-        self.tail.extend_from_slice(value.unwrap_or_default());
+        self.values.write(&value.map_or(NULL, |value| value.len() as u32).to_le_bytes());
+        self.values.write(value.unwrap_or_default());
     }
 
     fn end_row(&mut self) -> Result<()> {
         self.rows += 1;
-        if let Some(file) = self.file.as_ref().filter(|_| self.tail.len() >= CHUNK_BYTES) {
-            self.chunks.push_back(Chunk::Disk(file.append(&[&self.tail])?, self.tail.len()));
-            self.tail.clear();
-        }
-        Ok(())
+        self.values.end_record()
     }
 
     /// Adds the rows of `next`, which has the same file.
     fn append(mut self, next: Spool) -> Spool {
-        self.chunks.extend((!self.tail.is_empty()).then_some(Chunk::Memory(self.tail)));
-        self.chunks.extend(next.chunks);
-        Spool { tail: next.tail, rows: self.rows + next.rows, ..self }
-    }
-
-    fn next_chunk(&mut self) -> Result<Vec<u8>> {
-        match self.chunks.pop_front() {
-            None => Ok(std::mem::take(&mut self.tail)),
-            Some(Chunk::Memory(chunk)) => Ok(chunk),
-            Some(Chunk::Disk(location, length)) => {
-                let mut chunk = vec![0; length];
-                self.file.iter().try_for_each(|file| file.read(location, &mut [&mut chunk]))?;
-                Ok(chunk)
-            }
-        }
+        self.values.append(next.values);
+        Spool { rows: self.rows + next.rows, ..self }
     }
 }
 
@@ -117,6 +92,7 @@ impl IdColumns {
         Ok(IdColumns {
             names: names.to_vec(),
             splits: Mutex::default(),
+            owners: OnceLock::new(),
             manifest: OnceLock::new(),
             reported: OnceLock::new(),
             file,
@@ -136,16 +112,42 @@ impl IdColumns {
         names
     }
 
+    fn new_spool(&self, names: Vec<String>) -> Spool {
+        Spool { values: ChunkQueue::new(self.file.clone()), rows: 0, names }
+    }
+
     /// Starts to record a split of a text table.
     pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
         let positions = positions(&self.names, &header, dialect.width.max(header.len()))?;
-        let spool = Spool {
-            file: self.file.clone(),
-            names: self.output_names(&header, &positions),
-            ..Spool::default()
-        };
+        let spool = self.new_spool(self.output_names(&header, &positions));
         Ok(IdRecorder { columns: self, spool, positions, splitter: FieldSplitter::new(dialect.separator) })
+    }
+
+    /// Moves the values of a text table from the ranks that have parsed it to rank 0. All ranks must call this.
+    pub(crate) fn gather(&self, scratch: Option<&Scratch>, group: Group) -> Result<()> {
+        let Some(owners) = self.owners.get() else { return Ok(()) };
+        let mut splits = lock(&self.splits);
+        splits.retain(|split, _| owners.get(*split) == Some(&group.rank()));
+        let outgoing = if group.rank() == 0 { BTreeMap::new() } else { std::mem::take(&mut *splits) };
+        group.stream_to_rank_0(
+            scratch,
+            |emit| {
+                for (split, (mut spool, is_last)) in outgoing {
+                    for _ in 0..spool.values.chunk_count().max(1) {
+                        let chunk = ByteBuf::from(spool.values.next_chunk()?);
+                        emit((split, is_last, spool.rows, spool.names.clone(), chunk))?;
+                    }
+                }
+                Ok(())
+            },
+            &mut |(split, is_last, rows, names, chunk): (_, _, _, _, ByteBuf)| {
+                let new_split = || (Spool { rows, ..self.new_spool(names) }, is_last);
+                let values = &mut splits.entry(split).or_insert_with(new_split).0.values;
+                values.write(&chunk);
+                values.end_record()
+            },
+        )
     }
 
     /// Returns the IDs of the `rows` rows that were read from `source`. `dropped` is [`Notes::left_out`](crate::Notes::left_out).
@@ -177,7 +179,7 @@ impl IdColumns {
     }
 
     fn read_columnar(&self, source: &str, has_rows: bool) -> Result<(Spool, Vec<IdType>, FileWarnings)> {
-        let mut spool = Spool { file: self.file.clone(), ..Spool::default() };
+        let mut spool = self.new_spool(Vec::new());
         let (mut names, mut types) = (self.names.clone(), vec![ColumnType::default(); self.names.len()]);
         // Files may order their columns differently, so positions refer to the first one.
         let mut selected = None::<Vec<String>>;
@@ -563,7 +565,7 @@ impl IdRows {
     pub fn next_row(&mut self, visit: &mut dyn FnMut(usize, Option<&str>)) -> Result<()> {
         loop {
             if self.offset == self.chunk.len() {
-                (self.chunk, self.offset) = (self.spool.next_chunk()?, 0);
+                (self.chunk, self.offset) = (self.spool.values.next_chunk()?, 0);
             }
             let is_dropped = self.dropped.pop_front_if(|row| *row == self.row).is_some();
             self.row += 1;

@@ -30,7 +30,7 @@
 //! - Loading on several ranks: [`distributed`], which builds on `splits`, `collective` and `part`.
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
-//! - Data larger than memory: `spill`, `block_store` and `scratch_file`.
+//! - Data larger than memory: `spill`, `block_store`, `chunk_queue` and `scratch_file`.
 //! - Input and output of predictions: `batches`, `id_columns` and `float_text`.
 
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,7 @@ mod batches;
 mod binary_text;
 mod block_arrays;
 mod block_store;
+mod chunk_queue;
 mod collective;
 mod column_lookup;
 mod column_partition;

@@ -278,7 +278,11 @@ impl<'a> Reader<'a> {
             Inputs::Files(files) => {
                 files.check_tables(group)?;
                 let encodings = (self.options.encoding.as_deref(), self.training_encoding());
-                let loaded = self.parse_splits(&mut Splits::open(files, group, encodings)?)?;
+                let splits = &mut Splits::open(files, group, encodings)?;
+                let loaded = self.parse_splits(splits)?;
+                if let Some(id_columns) = self.id_columns {
+                    id_columns.owners.get_or_init(|| splits.assignment.owners.clone());
+                }
                 Ok(loaded.with_file_count(files.listed_file_count()))
             }
         }

@@ -84,6 +84,12 @@ pub(crate) fn with_workers<T>(
     body(Group::new(&Ranks { activity, ..Ranks::new(comm, run.workers, run.workers, run.lanes) }))
 }
 
+/// Calls `body` with a group of all ranks of `comm`, which get equally many blocks for their `activity`.
+pub fn with_equal_ranks<T>(comm: &mut Comm, activity: &str, body: impl FnOnce(Group) -> T) -> T {
+    let size = comm.size();
+    body(Group::new(&Ranks { activity, ..Ranks::new(comm, size, size, size) }))
+}
+
 /// Returns whether `sets` are large enough to be divided among ranks or threads, or are divided among hosts already.
 pub fn is_worth_splitting<'a>(sets: impl IntoIterator<Item = &'a FileSet> + Clone) -> bool {
     sets.clone().into_iter().map(FileSet::bytes).sum::<u64>() > MAX_UNDIVIDED_BYTES

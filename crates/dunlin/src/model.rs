@@ -14,7 +14,7 @@ pub use defaults::{default_eval_every, lanes_for};
 pub(crate) use erased::{DynAlgorithm, LocalState};
 pub(crate) use exports::write_shared as write_shared_exports;
 pub use parent::{Parent, ParentCard};
-pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder};
+pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder, check_same, check_same_data};
 pub use saved::{Card, CardRun, Checksums, SavedModel};
 
 use crate::algorithm::metadata::{ModelInfo, migrate_settings};

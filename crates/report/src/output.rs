@@ -2,6 +2,7 @@
 
 use crate::format::plural;
 use arrow_array::{ArrayRef, RecordBatch};
+use dunlin::data::distributed::Group;
 use dunlin::data::{check_overwrite, is_altered_in_table, table_cell};
 use dunlin::{Error, Result};
 use dunlin_os::fs::OutputFile;
@@ -61,24 +62,38 @@ pub(crate) enum Output<'a> {
 impl Output<'_> {
     /// Opens the file `path`, whose extension selects the format, or else standard output. Then calls `write`. A regular
     /// file appears only when it is complete. Returns a warning if IDs had to be changed.
+    ///
+    /// The other ranks of `group` only encode rows for rank 0, so they get a destination of the same format that discards.
     pub(crate) fn write(
         path: Option<&Path>,
+        group: Group,
         write: impl FnOnce(&mut Output) -> Result<()>,
     ) -> Result<Option<String>> {
+        let [is_parquet, is_csv] =
+            ["parquet", "csv"].map(|name| path.is_some_and(|path| has_extension(path, name)));
+        let separator = if is_csv { b',' } else { b'\t' };
+        if group.rank() > 0 {
+            return match is_parquet {
+                true => Output::parquet(None, "").finish(write),
+                false => Output::text(&mut std::io::sink(), separator, "").finish(write),
+            };
+        }
         let Some(path) = path else {
             let mut stdout = std::io::stdout().lock();
-            return Output::text(&mut stdout, b'\t', "cannot write to standard output").finish(write);
+            return Output::text(&mut stdout, separator, "cannot write to standard output").finish(write);
         };
         let context = &format!("cannot write {}", path.display());
-        let write = |file: &mut File| match has_extension(path, "parquet") {
-            true => Output::Parquet(ParquetWriter { file: Some(file), writer: None, context }.into())
-                .finish(write),
-            false => Output::text(file, if has_extension(path, "csv") { b',' } else { b'\t' }, context)
-                .finish(write),
+        let write = |file: &mut File| match is_parquet {
+            true => Output::parquet(Some(file), context).finish(write),
+            false => Output::text(file, separator, context).finish(write),
         };
         let mut file = OutputFile::create(path).map_err(Error::io(context))?;
         let warning = write(file.file())?;
         file.commit().map(|()| warning).map_err(Error::io(context))
+    }
+
+    fn parquet<'a>(file: Option<&'a mut File>, context: &'a str) -> Output<'a> {
+        Output::Parquet(ParquetWriter { file, writer: None, context }.into())
     }
 
     fn text<'a>(out: &'a mut dyn Write, separator: u8, context: &'a str) -> Output<'a> {

@@ -5,6 +5,7 @@ mod parquet_file;
 use crate::output::{Output, TextWriter};
 use dunlin::Result;
 use dunlin::algorithm::metadata::Predicted;
+use dunlin::data::distributed::Group;
 use dunlin::data::{Batches, IdRows, IdType, Notes, push_f32, table_cell};
 use dunlin::evaluation::predicted_class;
 use dunlin::model::{EncodedRows, Predictor};
@@ -26,19 +27,20 @@ pub enum PredictionFormat {
 }
 
 /// The rows to predict.
-#[derive(Debug)]
 #[non_exhaustive]
-pub struct PredictionInput {
+pub struct PredictionInput<'a> {
     data: Batches,
+    group: Group<'a>,
     /// The ascending indices of the input rows that were dropped.
     dropped_rows: Vec<u64>,
     ids: Option<IdRows>,
 }
 
-impl PredictionInput {
-    /// Combines `data` with the `notes` from reading it and the `ids` to copy to the output.
-    pub fn new(data: Batches, notes: Notes, ids: Option<IdRows>) -> PredictionInput {
-        PredictionInput { data, dropped_rows: notes.left_out, ids }
+impl PredictionInput<'_> {
+    /// Combines `data`, which the ranks of `group` divide, with the `notes` from reading it and the `ids` to copy to the
+    /// output. Only rank 0 needs those.
+    pub fn new(data: Batches, group: Group, notes: Notes, ids: Option<IdRows>) -> PredictionInput {
+        PredictionInput { data, group, dropped_rows: notes.left_out, ids }
     }
 }
 
@@ -91,7 +93,7 @@ impl<'a> PredictionFormatter<'a> {
         format: PredictionFormat,
         output: Option<&Path>,
     ) -> Result<Option<String>> {
-        Output::write(output, |output| match output {
+        Output::write(output, input.group, |output| match output {
             Output::Text(out) => self.write_text(input, format, out),
             Output::Parquet(out) => parquet_file::write(self, input, format, out),
         })
@@ -103,7 +105,7 @@ impl<'a> PredictionFormatter<'a> {
         format: PredictionFormat,
         out: &mut TextWriter,
     ) -> Result<()> {
-        let (PredictionInput { data, dropped_rows, mut ids }, separator) = (input, out.separator);
+        let (PredictionInput { data, group, dropped_rows, mut ids }, separator) = (input, out.separator);
         let is_csv = out.is_csv();
         let label_cells: Vec<_> = self.labels.iter().map(|label| table_cell(label, separator)).collect();
         let label_cell = |class: usize| label_cells.get(class).map_or(&[][..], |cell| cell.as_bytes());
@@ -141,7 +143,7 @@ impl<'a> PredictionFormatter<'a> {
         let mut needs_header =
             format == PredictionFormat::Table || is_csv && format != PredictionFormat::Json;
         let mut text = Vec::new();
-        self.predictor.predict(&data, &encode, &mut |rows| {
+        self.predictor.predict(&data, group, &encode, &mut |rows| {
             text.clear();
             if std::mem::take(&mut needs_header) {
                 let id_names = ids.as_ref().map_or(&[][..], |ids| &ids.names);

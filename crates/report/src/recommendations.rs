@@ -4,6 +4,7 @@ use crate::output::{Output, ParquetWriter, TextWriter};
 use crate::predictions::f32_to_json;
 use arrow_array::{ArrayRef, Float32Array, Int32Array, Int64Array, StringArray};
 use dunlin::Result;
+use dunlin::data::distributed::Group;
 use dunlin::data::{KeyRole, push_f32};
 use dunlin::model::SavedModel;
 use dunlin_models::ranking::ScoredItem;
@@ -45,7 +46,7 @@ impl<'a> Queries<'a> {
 }
 
 /// Writes the lists that `rank` emits to the file `path`, or to standard output. Text has one line per item, or one
-/// object per list if `is_json` is set. Returns a warning if IDs had to be changed.
+/// object per list if `is_json` is set. Only rank 0 of `group` writes. Returns a warning if IDs had to be changed.
 ///
 /// # Errors
 /// Returns the error of `rank`, or [`dunlin::Error::Io`] if the output cannot be written.
@@ -53,10 +54,11 @@ pub fn write(
     model: &SavedModel,
     queries: Queries,
     (path, is_json): (Option<&Path>, bool),
+    group: Group,
     rank: impl FnOnce(EmitList) -> Result<()>,
 ) -> Result<Option<String>> {
     let lists = Lists { model, queries };
-    Output::write(path, |output| match output {
+    Output::write(path, group, |output| match output {
         Output::Text(out) if is_json => rank(&mut |(query, items)| lists.write_json(query, &items, out)),
         Output::Text(out) => {
             if out.is_csv() {

@@ -6,6 +6,8 @@ use crate::control::RunControl;
 use crate::election::DEFAULT_PORT;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::comm::{Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
+use dunlin::data::distributed::Group;
+use dunlin::loading::with_equal_ranks;
 use dunlin::train::JOINING;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
@@ -134,6 +136,33 @@ impl ClusterSpec {
     /// Returns whether each rank is started separately and loads its own data.
     pub fn is_multi_host(&self) -> bool {
         matches!(self, ClusterSpec::Hosts(_) | ClusterSpec::Join(_) | ClusterSpec::Env(_))
+    }
+
+    /// Runs `body` with the ranks of a host file or a launcher, each of which runs the command `name`. There is no recovery,
+    /// so an error, a failure or a `stall_timeout` without progress on any rank ends all.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] for another backend, the error of the rendezvous, or the first error of any rank.
+    pub fn run_on_ranks(
+        &self,
+        name: &str,
+        options: &ClusterOptions,
+        stall_timeout: Duration,
+        body: impl FnOnce(Group) -> Result<()>,
+    ) -> Result<()> {
+        let ranks = self.workers(0)?.filter(|_| self.is_multi_host());
+        let cluster =
+            ranks.map(|ranks| self.build_cluster(ranks, options, &RunControl::current())).transpose()?;
+        let Some(Cluster::Hosts(hosts)) = cluster else {
+            return Err(Error::Usage(format!(
+                "--cluster: `dunlin {name}` supports env and hosts:FILE; on one machine, use --workers"
+            )));
+        };
+        Ok(hosts.run_closure(name, |comm| {
+            comm.waits.stall_timeout = stall_timeout;
+            with_equal_ranks(comm, &format!("running {name}"), body)?;
+            comm.barrier() // No rank may succeed before rank 0 has written the output.
+        })?)
     }
 
     /// Builds a cluster of `ranks` ranks whose leader is not elected.

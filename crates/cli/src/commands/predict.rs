@@ -1,6 +1,7 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
-use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
+use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_on_rank_0};
+use dunlin::data::distributed::Group;
 use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
 use dunlin_report::format::metric_value;
@@ -38,6 +39,8 @@ pub(crate) struct Predict {
     output: Option<PathBuf>,
     #[command(flatten)]
     pub(super) limits: LimitArgs,
+    #[command(flatten)]
+    ranks: RankArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -58,15 +61,24 @@ pub(crate) struct Eval {
     /// With --json, add the full evaluation and the summary of the model
     #[arg(long, requires = "json")]
     report: bool,
+    #[command(flatten)]
+    ranks: RankArgs,
 }
 
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        if let Some(path) = &self.output {
+        let Predict { file, read_args, labels, table, json, id_columns, output, .. } = &self;
+        let options = (file, read_args, labels, table, json, id_columns, output);
+        self.ranks.run("predict", &options, |group| self.run_in(group))
+    }
+
+    fn run_in(&self, group: Group) -> Result<()> {
+        let is_rank_0 = group.rank() == 0;
+        if let Some(path) = self.output.as_ref().filter(|_| is_rank_0) {
             let inputs = || [self.read_args.inputs(&self.file), stored_inputs(&self.run)].concat();
             output::check_path(path, inputs, self.json)?;
         }
-        let predictor = self.limits.open(&self.run)?;
+        let predictor = self.limits.open(&self.run, group)?;
         let (saved_model, scratch) = (predictor.model(), predictor.scratch());
         let options = self.read_args.apply_to(saved_model.prediction_options())?;
         let model_details = &dunlin_models::find(&saved_model.card.model)?.details;
@@ -86,11 +98,14 @@ impl Predict {
         let (data, notes) = {
             let metadata = saved_model.training_metadata();
             let reader = Reader::new(&options).for_prediction(&metadata, saved_model.schema());
-            predictor.read(reader.with_id_columns(ids.as_ref()), &self.file)?
+            predictor.read_share(reader.with_id_columns(ids.as_ref()), &self.file, group)?
         };
-        log_data_warnings(&self.file, &notes);
-        let rows = (0..data.len()).map(|block| data.rows(block)).sum();
-        let ids = ids.map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
+        if is_rank_0 {
+            log_data_warnings(&self.file, &notes);
+        }
+        let rows = data.rows_by_rank(group)?.iter().sum();
+        let ids =
+            ids.filter(|_| is_rank_0).map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
         for warning in ids.iter().flat_map(|ids| &ids.warnings) {
             log_line(&format!("dunlin: warning: {warning}"));
         }
@@ -103,10 +118,10 @@ impl Predict {
         let formatter = PredictionFormatter::new(&predictor);
         // Describe the output columns only on a terminal, so that piped output keeps a fixed format.
         if format == PredictionFormat::Values && self.output.is_none() && std::io::stdout().is_terminal() {
-            log_line(&format!("dunlin: {output_description}{}", formatter.label_list()));
+            log_on_rank_0(group, &format!("dunlin: {output_description}{}", formatter.label_list()));
         }
         let warning =
-            formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())?;
+            formatter.write(PredictionInput::new(data, group, notes, ids), format, self.output.as_deref())?;
         warning.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
         Ok(())
     }
@@ -114,11 +129,18 @@ impl Predict {
 
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
-        let mut predictor = self.limits.open(&self.run)?;
+        let Eval { file, read_args, seen, json, report, .. } = &self;
+        self.ranks.run("eval", &(file, read_args, seen, json, report), |group| self.run_in(group))
+    }
+
+    fn run_in(&self, group: Group) -> Result<()> {
+        let is_rank_0 = group.rank() == 0;
+        let mut predictor = self.limits.open(&self.run, group)?;
         let saved_model = predictor.model();
         let (options, model) =
             (self.read_args.apply_to(saved_model.evaluation_options())?, saved_model.card.model.clone());
-        let summary = (self.report || !self.json)
+        let has_report = self.report || !self.json;
+        let summary = (has_report && is_rank_0)
             .then(|| saved_model.read_beside(&self.run, ModelSummary::read))
             .transpose()?;
         let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
@@ -128,12 +150,23 @@ impl Eval {
             } else {
                 saved_model.training_metadata()
             };
-            predictor
-                .read(Reader::new(&options).for_evaluation(&metadata, saved_model.schema()), &self.file)?
+            predictor.read_share(
+                Reader::new(&options).for_evaluation(&metadata, saved_model.schema()),
+                &self.file,
+                group,
+            )?
         };
-        log_data_warnings(&self.file, &notes);
-        let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
-        let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
+        if is_rank_0 {
+            log_data_warnings(&self.file, &notes);
+        }
+        let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor, group)).transpose()?;
+        let metrics = predictor.evaluate(&data, seen_items.as_ref(), group)?;
+        let evaluation =
+            has_report.then(|| predictor.evaluation(&data, seen_items.as_ref(), &metrics, group));
+        let evaluation = evaluation.transpose()?.flatten();
+        if !is_rank_0 {
+            return Ok(());
+        }
         if metrics.is_empty() {
             let cause = if ranks_items {
                 "is unknown to the model or counts as seen"
@@ -145,17 +178,15 @@ impl Eval {
                 self.file
             ));
         }
-        let evaluation = || predictor.evaluation(&data, seen_items.as_ref(), &metrics);
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.iter().copied().collect();
             let mut object = serde_json::json!({"model": model, "metrics": metrics});
             if let Some(summary) = summary {
                 (object["evaluation"], object["summary"]) =
-                    (serde_json::json!(evaluation()?), summary.to_json());
+                    (serde_json::json!(evaluation), summary.to_json());
             }
             return print_line(&object);
         }
-        let evaluation = evaluation()?;
         metrics
             .iter()
             .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))?;

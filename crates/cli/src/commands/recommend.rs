@@ -1,6 +1,7 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
-use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
+use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_on_rank_0};
+use dunlin::data::distributed::Group;
 use dunlin::data::{LoadedData, ReadOptions, Reader, read_ids};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
@@ -57,12 +58,23 @@ pub(crate) struct Recommend {
     pub(super) limits: LimitArgs,
     #[command(flatten)]
     read_args: ReadArgs,
+    #[command(flatten)]
+    ranks: RankArgs,
 }
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
-        self.output.iter().try_for_each(|path| output::check_path(path, || self.inputs(), self.json))?;
-        let predictor = self.limits.open(&self.run)?;
+        let Recommend { all, new, similar, n, json, output, seen, read_args, .. } = &self;
+        self.ranks.run("recommend", &(all, new, similar, n, json, output, seen, read_args), |group| {
+            self.run_in(group)
+        })
+    }
+
+    fn run_in(&self, group: Group) -> Result<()> {
+        if let Some(path) = self.output.as_ref().filter(|_| group.rank() == 0) {
+            output::check_path(path, || self.inputs(), self.json)?;
+        }
+        let predictor = self.limits.open(&self.run, group)?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let destination = (self.output.as_deref(), self.json);
         let warning = if let Some(item) = &self.similar {
@@ -72,20 +84,30 @@ impl Recommend {
                 saved_model,
                 Queries::Items(std::slice::from_ref(item)),
                 destination,
+                group,
                 |emit| emit((0, recommender.similar_items(index, self.n)?)),
             )
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) =
-                self.read_new_users(saved_model, file)?.into_iter().unzip();
-            let excluded = self.seen.read_for_new_users(&self.run, &predictor, &names, &ratings)?;
-            recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
-                recommender.recommend_for_new_users(&ratings, &excluded, self.n, emit)
+                self.read_new_users(saved_model, file, group)?.into_iter().unzip();
+            let excluded = self.seen.read_for_new_users(&self.run, &predictor, group, &names, &ratings)?;
+            recommendations::write(saved_model, Queries::Users(&names), destination, group, |emit| {
+                recommender.recommend_for_new_users(&ratings, &excluded, self.n, group, emit)
             })
+        } else if self.all {
+            let seen = self.seen.read_all(&self.run, &predictor, group, true)?;
+            recommendations::write(
+                saved_model,
+                Queries::Users(&saved_model.names.rows),
+                destination,
+                group,
+                |emit| recommender.recommend_for_all_users(self.n, &seen, group, emit),
+            )
         } else {
-            let (names, users) = self.requested_users(saved_model)?;
-            let seen = self.seen.read_all(&self.run, &predictor)?;
-            recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
-                recommender.recommend_for_users(&users, self.n, &seen, emit)
+            let (names, users) = self.requested_users(saved_model, group)?;
+            let seen = self.seen.read_all(&self.run, &predictor, group, false)?;
+            recommendations::write(saved_model, Queries::Users(&names), destination, group, |emit| {
+                recommender.recommend_for_users(&users, self.n, &seen, group, emit)
             })
         }?;
         warning.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
@@ -99,17 +121,14 @@ impl Recommend {
     }
 
     /// Returns the names and indices of the requested users.
-    fn requested_users(&self, saved_model: &SavedModel) -> Result<(Vec<String>, Vec<u32>)> {
+    fn requested_users(&self, saved_model: &SavedModel, group: Group) -> Result<(Vec<String>, Vec<u32>)> {
         let known_ids = &saved_model.names.rows;
-        if self.all {
-            return Ok((known_ids.clone(), (0..known_ids.len() as u32).collect()));
-        }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
             let header = self.read_args.apply_to(ReadOptions::default())?.header;
             let (ids, warnings) =
                 read_ids(&file.to_string_lossy(), saved_model.schema(), header == Some(true))?;
-            warnings.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));
+            warnings.iter().for_each(|warning| log_on_rank_0(group, &format!("dunlin: warning: {warning}")));
             let is_header = |id: &String| {
                 header.is_none() && saved_model.schema().has_named_column(id) && !known_ids.contains(id)
             };
@@ -138,9 +157,12 @@ impl Recommend {
                 unknown_users.iter().take(MAX_LISTED_USERS).map(|(name, _)| name.as_str()).collect();
             let ellipsis = if unknown_users.len() > MAX_LISTED_USERS { ", ..." } else { "" };
             let (count, names) = (plural(unknown_users.len(), "user"), names.join(", "));
-            log_line(&format!(
-                "dunlin: {count} not seen in training: {names}{ellipsis}; use --new DATA for new users"
-            ));
+            log_on_rank_0(
+                group,
+                &format!(
+                    "dunlin: {count} not seen in training: {names}{ellipsis}; use --new DATA for new users"
+                ),
+            );
         }
         Ok(known_users.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
     }
@@ -150,13 +172,16 @@ impl Recommend {
         &self,
         saved_model: &SavedModel,
         file: &str,
+        group: Group,
     ) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
         let options = ReadOptions { blocks: 1, ..self.read_args.apply_to(saved_model.evaluation_options())? };
         let LoadedData { data, mut notes, .. } =
             Reader::new(&options).with_schema(saved_model.schema()).read(file)?;
         let (by_user, unknown_items) = ratings_by_user(saved_model, &data, options.deeds);
         notes.unknown_columns += unknown_items;
-        log_data_warnings(file, &notes);
+        if group.rank() == 0 {
+            log_data_warnings(file, &notes);
+        }
         Ok(by_user)
     }
 }

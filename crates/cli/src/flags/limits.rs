@@ -1,9 +1,9 @@
 //! The memory and threads that `predict`, `eval` and `recommend` may use.
 
-use dunlin::model::{Limits, Predictor};
+use dunlin::data::distributed::Group;
+use dunlin::model::{Checksums, Limits, Predictor, check_same};
 use dunlin::util::humanize::parse_bytes;
 use dunlin::{Error, Result};
-use dunlin_runtime::console::log_line;
 use std::path::Path;
 
 /// The maximum number of threads.
@@ -22,21 +22,18 @@ pub(crate) struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// Opens the model in the directory `run`.
-    pub(crate) fn open(&self, run: &Path) -> Result<Predictor> {
+    /// Opens the model in the directory `run`, which must be the same on all ranks of `group`.
+    pub(crate) fn open(&self, run: &Path, group: Group) -> Result<Predictor> {
         if !(1..=MAX_WORKERS).contains(&self.workers) {
             let workers = self.workers;
             return Err(Error::Usage(format!(
                 "invalid value '{workers}' for --workers: expected 1 to {MAX_WORKERS}"
             )));
         }
-        if std::env::var("RANK").is_ok_and(|rank| rank == "1") {
-            log_line(
-                "dunlin: warning: this command does not divide its input among ranks, so each one processes all of it; \
-                 start it once, with --workers",
-            );
-        }
         let memory = self.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?;
-        Predictor::open(run, dunlin_models::MODELS, Limits::new(memory, self.workers))
+        let predictor = Predictor::open(run, dunlin_models::MODELS, Limits::new(memory, self.workers))?;
+        let Checksums { xxh3, names_xxh3, .. } = predictor.model().checksums();
+        check_same(group, &format!("model in {}", run.display()), &(xxh3, names_xxh3))?;
+        Ok(predictor)
     }
 }

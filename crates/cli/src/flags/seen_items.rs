@@ -2,9 +2,10 @@
 //! with them.
 
 use dunlin::data::Batches;
+use dunlin::data::distributed::Group;
 use dunlin::model::Predictor;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{no_ratings, original_batches, seen_batches, seen_by_new_users};
+use dunlin_models::recommend::{original_batches, seen_batches, seen_by_new_users};
 use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,14 +23,22 @@ pub(crate) struct SeenItemsArgs {
 }
 
 impl SeenItemsArgs {
-    /// Reads the user-item pairs that evaluation excludes.
-    pub(crate) fn read(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
-        self.read_or(run, predictor, || original_batches(run, predictor))
+    /// Reads the user-item pairs that evaluation excludes. The ranks of `group` divide them.
+    pub(crate) fn read(&self, run: &Path, predictor: &Predictor, group: Group) -> Result<Batches> {
+        self.read_or(run, predictor, (group, group), || original_batches(run, predictor, group))
     }
 
-    /// Reads the pairs that recommendations exclude, including those that were added after training.
-    pub(crate) fn read_all(&self, run: &Path, predictor: &Predictor) -> Result<Batches> {
-        self.read_or(run, predictor, || Ok(seen_batches(run, predictor, None)?.0))
+    /// Reads the pairs that recommendations exclude, including those that were added after training. Every rank of
+    /// `group` gets all of them, unless the result `is_divided`.
+    pub(crate) fn read_all(
+        &self,
+        run: &Path,
+        predictor: &Predictor,
+        group: Group,
+        is_divided: bool,
+    ) -> Result<Batches> {
+        let readers = if is_divided { group } else { Group::single() };
+        self.read_or(run, predictor, (group, readers), || Ok(seen_batches(run, predictor, None, readers)?.0))
     }
 
     /// Returns the items to exclude for each of the new `users`: those of its `ratings`, and any in `--seen`.
@@ -37,6 +46,7 @@ impl SeenItemsArgs {
         &self,
         run: &Path,
         predictor: &Predictor,
+        group: Group,
         users: &[String],
         ratings: &[Vec<(u32, f32)>],
     ) -> Result<Vec<Vec<u32>>> {
@@ -47,7 +57,9 @@ impl SeenItemsArgs {
         if !self.seen.is_empty() {
             let source = self.seen.join("\n");
             let (items, notes) = seen_by_new_users(run, predictor, users, &source)?;
-            log_data_warnings(&source, &notes);
+            if group.rank() == 0 {
+                log_data_warnings(&source, &notes);
+            }
             seen = items;
         }
         let merge = |(seen, own): (Vec<u32>, &Vec<(u32, f32)>)| {
@@ -60,20 +72,23 @@ impl SeenItemsArgs {
         &self,
         run: &Path,
         predictor: &Predictor,
+        (group, readers): (Group, Group),
         default: impl FnOnce() -> Result<Batches>,
     ) -> Result<Batches> {
         let fix =
             "use --seen FILE to specify the interactions to exclude, or --include-seen to exclude nothing";
         match self.seen.as_slice() {
-            [] if self.include_seen => Ok(no_ratings(predictor.model()).into()),
+            [] if self.include_seen => Ok(predictor.metadata_with_user_blocks().into()),
             [] => default().map_err(|error| match error {
                 Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
                 other => other,
             }),
             files => {
                 let source = files.join("\n");
-                let (ratings, notes) = seen_batches(run, predictor, Some(&source))?;
-                log_data_warnings(&source, &notes);
+                let (ratings, notes) = seen_batches(run, predictor, Some(&source), readers)?;
+                if group.rank() == 0 {
+                    log_data_warnings(&source, &notes);
+                }
                 Ok(ratings)
             }
         }

@@ -288,7 +288,7 @@ fn default_cluster() -> String {
 }
 
 /// Returns the shared secret from `--token`, `--token-file` or `DUNLIN_TOKEN`.
-fn read_token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
+pub(super) fn read_token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
     let Some(file) = file else { return Ok(secret.or_else(|| std::env::var("DUNLIN_TOKEN").ok())) };
     let invalid = |reason: String| Error::Usage(format!("--token-file {}: {reason}", file.display()));
     if secret.is_some() {

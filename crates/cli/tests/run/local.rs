@@ -74,7 +74,7 @@ fn predicting_on_several_ranks_gives_one_warning() {
     let warnings = |ranks| {
         let predict = [env!("CARGO_BIN_EXE_dunlin"), "predict", "model", "sample:digits-test", "--labels"];
         let output = dir.start(&[&["run", "-n", ranks, "--"], &predict[..]].concat()).wait().assert_exit(0);
-        output.err.matches("does not divide its input among ranks").count()
+        output.err.matches("add --cluster env to divide it").count()
     };
     assert_eq!([warnings("1"), warnings("3")], [0, 1]);
 }

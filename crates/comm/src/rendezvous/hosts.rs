@@ -439,6 +439,15 @@ impl Hosts {
         self.rendezvous("", &|| Ok(Buffer::new()))?.0.open()
     }
 
+    /// Joins the cluster and runs `body`, for ranks that each get their work from their own arguments. A rank with
+    /// another `name` for that work is rejected.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Hosts::open`], or the first error of any rank.
+    pub fn run_closure<T>(&self, name: &str, body: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
+        self.rendezvous(name, &|| Ok(Buffer::new()))?.0.run_closure(body)
+    }
+
     /// Runs the rendezvous for the job called `name`. Rank 0 calls `job` to encode the job and sends the
     /// result. The other ranks return the encoded job that they received.
     fn rendezvous(

@@ -102,7 +102,7 @@ impl From<SharedError> for Error {
     }
 }
 
-fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
+pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     postcard::to_vec(value).map_err(|error| Error::Damaged(format!("cannot serialize a message: {error}")))
 }
 

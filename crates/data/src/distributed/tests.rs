@@ -351,8 +351,9 @@ fn input_to_predict_matches_the_serial_reader() {
         let metadata = Data { blocks: Vec::new(), ..train.data };
         let scratch = (seed % 2 == 0).then(|| Scratch::new(&std::env::temp_dir()));
         // Returns the blocks, the warnings and the IDs.
+        let new_ids = || IdColumns::new(&["2".into(), "0".into()], scratch.as_ref()).unwrap();
         let read = |read_batches: &dyn Fn(Reader) -> (Batches, Notes)| {
-            let ids = IdColumns::new(&["2".into(), "0".into()], scratch.as_ref()).unwrap();
+            let ids = new_ids();
             let reader = Reader::new(&case.options).for_prediction(&metadata, &train.schema);
             let (batches, notes) = read_batches(reader.with_id_columns(Some(&ids)));
             let rows = (0..batches.len()).map(|index| batches.rows(index)).sum();
@@ -363,16 +364,47 @@ fn input_to_predict_matches_the_serial_reader() {
                 (0..batches.len()).map(|index| batches.load(index).unwrap().into_owned()).collect();
             (blocks, notes.warnings(), values)
         };
-        let actual = read(&|reader| {
+        let join = |parts: Vec<(Batches, Notes)>| {
+            let (parts, mut notes): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
+            (Batches::join(parts, |rank, count| block_range(rank, ranks, count)).unwrap(), notes.remove(0))
+        };
+        let on_threads = read(&|reader| {
             let files = reader.list_files(&source).unwrap();
             assert!(reader.can_split(&files), "seed {seed}");
             let files = files.shared_by(ranks);
-            let parts =
-                on_ranks(ranks, |group| reader.read_batches_part(&files, scratch.as_ref(), group).unwrap());
-            let (parts, mut notes): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-            (Batches::join(parts, |rank, count| block_range(rank, ranks, count)).unwrap(), notes.remove(0))
+            join(on_ranks(ranks, |group| reader.read_batches_part(&files, scratch.as_ref(), group).unwrap()))
         });
-        assert!(actual == read(&|reader| reader.read_batches(&source, None).unwrap()), "seed {seed}");
+        let on_processes = read(&|reader| {
+            join(on_ranks(ranks, |group| {
+                let ids = new_ids(); // Processes do not share them.
+                let reader = if group.rank() == 0 { reader } else { reader.with_id_columns(Some(&ids)) };
+                reader.read_batches_on_ranks(&source, scratch.as_ref(), group).unwrap().unwrap()
+            }))
+        });
+        let expected = read(&|reader| reader.read_batches(&source, None).unwrap());
+        assert!(on_threads == expected && on_processes == expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn streams_of_any_length_reach_rank_0_in_order() {
+    let value = |rank: usize, index: usize| format!("{rank} {index}").repeat(100_000);
+    let counts = [2, 0, 30, 1]; // The third exceeds the window.
+    for scratch in [None, Some(Scratch::new(&std::env::temp_dir()))] {
+        let received = on_ranks(counts.len(), |group| {
+            let (rank, mut received) = (group.rank(), Vec::new());
+            let consume = &mut |value| {
+                received.push(value);
+                Ok(())
+            };
+            let produce =
+                |emit: &mut dyn FnMut(_) -> _| (0..counts[rank]).try_for_each(|at| emit(value(rank, at)));
+            group.stream_to_rank_0(scratch.as_ref(), produce, consume).unwrap();
+            assert_eq!(group.concat(vec![rank]).unwrap(), [0, 1, 2, 3]); // No request is left over.
+            received
+        });
+        let expected = (0..).zip(counts).flat_map(|(rank, count)| (0..count).map(move |at| value(rank, at)));
+        assert!(received[0].iter().cloned().eq(expected) && received[1..].iter().all(Vec::is_empty));
     }
 }
 

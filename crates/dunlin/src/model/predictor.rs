@@ -1,12 +1,16 @@
-//! Prediction and evaluation on several threads and within a memory budget.
+//! Prediction and evaluation on several threads and ranks, and within a memory budget.
 //!
 //! The data is processed in tasks whose results are combined in input order. If the tables do not fit, each task
 //! reads the rows that it needs ([`TableAccess`]). Results depend on neither the budget nor the number of threads.
 
+mod ranks;
 mod report;
+
+pub use ranks::{check_same, check_same_data};
 
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
+use crate::data::distributed::Group;
 use crate::data::{
     Batches, Block, Contents, Documents, Kind, Notes, Ratings, Reader, Scratch, SparseRows, UNKNOWN,
 };
@@ -15,12 +19,15 @@ use crate::run::memory::scratch_folder;
 use crate::table::io::TablesReader;
 use crate::table::{Axis, Params, Storage, TableSpec};
 use crate::util::humanize::format_bytes;
-use crate::util::parallel::{Emit, map_in_order};
+use crate::util::parallel::Emit;
 use crate::{Data, Error, Result, Sums};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::Path;
 
-/// The maximum size of the data for one pass over the class blocks. Evaluation sums depend on it.
+/// The maximum size of the data for one pass over the class blocks. Evaluation sums depend on it, and on
+/// the boundaries between ranks.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 /// The memory for the class scores of one task, and that for its unwritten output, if the budget allows it.
 const MAX_BUFFER_BYTES: usize = 64 << 20;
@@ -59,10 +66,11 @@ impl Limits {
 pub type RowEncoder<'a> = &'a (dyn Fn(usize, &[f32], &mut Vec<u8>) + Sync);
 
 /// The encoded predictions for consecutive rows.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EncodedRows {
     /// The output of the [`RowEncoder`].
+    #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
     /// The end of each row in `bytes`.
     pub ends: Vec<usize>,
@@ -216,12 +224,13 @@ impl Predictor {
         self.saved.algorithm.plan().tables.iter().enumerate().filter(|(_, spec)| tables::is_divisible(spec))
     }
 
-    /// Divides `data` into tasks. Returns them and the memory that the largest needs.
-    fn plan(&self, data: &Batches) -> (Vec<Task>, usize) {
+    /// Divides this rank's blocks of `data` into tasks. Returns them and the memory that the largest needs.
+    fn plan(&self, data: &Batches, group: Group) -> Result<(Vec<Task>, usize)> {
         let access = self.saved.algorithm.table_access();
         let max_bytes = if matches!(access, TableAccess::ClassBlocks(_)) { MAX_BATCH_BYTES } else { 0 };
-        let (mut tasks, mut offset, mut bytes, mut largest) = (Vec::<Task>::new(), 0, 0, 0);
-        for block in 0..data.len() {
+        let mut offset = data.rows_by_rank(group)?.iter().take(group.rank()).sum();
+        let (mut tasks, mut bytes, mut largest) = (Vec::<Task>::new(), 0, 0);
+        for block in group.local_blocks(data.len()) {
             let rows = data.rows(block);
             bytes += data.bytes(block);
             match tasks.last_mut().filter(|_| bytes < max_bytes) {
@@ -241,7 +250,7 @@ impl Predictor {
             _ => 0,
         };
         let model = self.divisible_tables().map(|(_, spec)| rows.min(2 * spec.rows) * spec.bytes_per_row());
-        (tasks, 2 * largest + model.sum::<usize>())
+        Ok((tasks, 2 * largest + model.sum::<usize>()))
     }
 
     /// Divides the classes into blocks of `size`, unless the whole model is in memory. Calls `visit` for each block
@@ -285,12 +294,18 @@ impl Predictor {
         work(&Block { contents, ..*block }, &params)
     }
 
-    /// Predicts all rows of `data`, encodes them on the worker threads and passes them to `write` in order. The
-    /// values exclude [`SavedModel::target_origin`]. If there are no rows, `write` is called once, with their width.
+    /// Predicts all rows of `data`, encodes them on the worker threads and passes them to `write` on rank 0, in order.
+    /// The values exclude [`SavedModel::target_origin`]. If there are no rows, `write` is called once, with their width.
     ///
     /// # Errors
     /// Returns the errors of `write` and of the model, or [`Error::Usage`] if the budget is too small.
-    pub fn predict(&self, data: &Batches, encode: RowEncoder, write: Emit<EncodedRows>) -> Result<()> {
+    pub fn predict(
+        &self,
+        data: &Batches,
+        group: Group,
+        encode: RowEncoder,
+        write: Emit<EncodedRows>,
+    ) -> Result<()> {
         if data.is_empty() {
             return write(EncodedRows { width: self.prediction_width()?, ..EncodedRows::default() });
         }
@@ -300,7 +315,7 @@ impl Predictor {
             chunk.width = values.len();
             chunk.bytes.len() >= CHUNK_BYTES
         };
-        self.map_predictions(data, &add, write)
+        self.map_predictions(data, group, &add, write)
     }
 
     /// Returns the number of predicted values per row. Models do not declare it, so this predicts a blank row.
@@ -315,7 +330,7 @@ impl Predictor {
         };
         let blocks = vec![Block { id: 0, first_row: 0, end_row: 1, contents }];
         let (row, mut width) = (Batches::from(Data { shape, names: Default::default(), blocks }), 0);
-        self.predict(&row, &|_, _, _| {}, &mut |rows| {
+        self.predict(&row, Group::single(), &|_, _, _| {}, &mut |rows| {
             width = rows.width;
             Ok(())
         })?;
@@ -323,14 +338,15 @@ impl Predictor {
     }
 
     /// Predicts all rows of `data`, collects them in chunks on the worker threads and passes those to `write` in order.
-    fn map_predictions<T: Default + Send>(
+    fn map_predictions<T: Default + Send + Serialize + DeserializeOwned>(
         &self,
         data: &Batches,
+        group: Group,
         add: AddRow<T>,
         write: Emit<T>,
     ) -> Result<()> {
         let (algorithm, classes) = (&*self.saved.algorithm, self.saved.card.shape.classes.len().max(1));
-        let (mut tasks, task_bytes) = self.plan(data);
+        let (mut tasks, task_bytes) = self.plan(data, group)?;
         let (threads, buffer_bytes) = self.schedule(task_bytes)?;
         if let TableAccess::ClassBlocks(_) = algorithm.table_access() {
             let max_rows = (buffer_bytes / (classes * size_of::<f32>())).max(1);
@@ -377,16 +393,23 @@ impl Predictor {
             chunk.map_or(Ok(()), emit)
         };
         // A vector's capacity can be twice its length.
-        map_in_order(tasks.len(), (threads, 1 + buffer_bytes / (4 * CHUNK_BYTES)), &produce, write)
+        self.map_on_ranks(
+            group,
+            tasks.len(),
+            (threads, 1 + buffer_bytes / (4 * CHUNK_BYTES)),
+            &produce,
+            write,
+        )
     }
 
     /// Returns the test metrics on `data`. A model that ranks items needs the `seen` ratings to exclude, and both
-    /// must have been read with [`Predictor::metadata_with_user_blocks`], unless `seen` is a single block.
+    /// must have been read with [`Predictor::metadata_with_user_blocks`], unless `seen` is a single block. A rank
+    /// needs only its local blocks of both.
     ///
     /// # Errors
     /// Returns an error if a file cannot be read, or [`Error::Usage`] if the budget is too small.
-    pub fn evaluate(&mut self, data: &Batches, seen: Option<&Batches>) -> Result<Metrics> {
-        let (tasks, task_bytes) = self.plan(data);
+    pub fn evaluate(&mut self, data: &Batches, seen: Option<&Batches>, group: Group) -> Result<Metrics> {
+        let (tasks, task_bytes) = self.plan(data, group)?;
         let threads = match seen {
             Some(seen) => {
                 let ranking_bytes = self.ranking_bytes(seen);
@@ -414,11 +437,11 @@ impl Predictor {
             emit(sums)
         };
         let mut total = Sums::default();
-        map_in_order(tasks.len(), (threads, 16), &produce, &mut |sums| {
+        self.map_on_ranks(group, tasks.len(), (threads, 16), &produce, &mut |sums| {
             total.merge(&sums);
             Ok(())
         })?;
-        Ok(self.saved.test_metrics(&total))
+        Ok(self.saved.test_metrics(&group.broadcast(0, Some(total))?))
     }
 
     /// Evaluates a block of users against all items.

@@ -3,6 +3,7 @@
 
 use super::streamed::seen_items;
 use dunlin::checkpoint::run_metadata::RunMetadata;
+use dunlin::data::distributed::Group;
 use dunlin::data::{
     Batches, Block, Contents, Data, Notes, PairChecksum, PairHasher, ReadOptions, Reader, Schema,
     locate_source, oldest_first,
@@ -32,12 +33,17 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
 }
 
 /// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`. Also returns
-/// the notes on `source`.
+/// the notes on `source`. Each rank of `group` may get only its local blocks.
 ///
 /// # Errors
 /// Fails like [`training_ratings`].
-pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<(Batches, Notes)> {
-    read_batches(run, predictor, source, Appended::Accept)
+pub fn seen_batches(
+    run: &Path,
+    predictor: &Predictor,
+    source: Option<&str>,
+    group: Group,
+) -> Result<(Batches, Notes)> {
+    read_batches(run, predictor, source, Appended::Accept, group)
 }
 
 /// Returns the items that each of some new `users` has in `source`, and the notes on it.
@@ -63,14 +69,21 @@ pub fn seen_by_new_users(
     if let Some(last) = template.blocks.last_mut() {
         last.end_row = template.shape.rows;
     }
-    let (ratings, notes) =
-        read_history(run, predictor.model(), Some(source), &template, Some(predictor), Appended::Accept)?;
+    let (ratings, notes) = read_history(
+        run,
+        predictor.model(),
+        Some(source),
+        &template,
+        Some(predictor),
+        Appended::Accept,
+        Group::single(),
+    )?;
     Ok((seen_items(&ratings, &indices)?, notes))
 }
 
 fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {
     let template = no_ratings(saved);
-    let (ratings, _) = read_history(run, saved, source, &template, None, appended)?;
+    let (ratings, _) = read_history(run, saved, source, &template, None, appended, Group::single())?;
     Ok(Data { blocks: vec![ratings.load(0)?.into_owned()], ..template })
 }
 
@@ -79,6 +92,7 @@ fn read_batches(
     predictor: &Predictor,
     source: Option<&str>,
     appended: Appended,
+    group: Group,
 ) -> Result<(Batches, Notes)> {
     read_history(
         run,
@@ -87,6 +101,7 @@ fn read_batches(
         &predictor.metadata_with_user_blocks(),
         Some(predictor),
         appended,
+        group,
     )
 }
 
@@ -102,8 +117,8 @@ pub fn original_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
 ///
 /// # Errors
 /// Fails like [`original_ratings`].
-pub fn original_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
-    Ok(read_batches(run, predictor, None, Appended::Reject)?.0)
+pub fn original_batches(run: &Path, predictor: &Predictor, group: Group) -> Result<Batches> {
+    Ok(read_batches(run, predictor, None, Appended::Reject, group)?.0)
 }
 
 /// The treatment of ratings that were added to the training data after training.
@@ -142,20 +157,21 @@ fn read_history(
     template: &Data,
     predictor: Option<&Predictor>,
     appended: Appended,
+    group: Group,
 ) -> Result<(Batches, Notes)> {
-    let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data| {
+    let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data, group: Group| {
         // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options.clone() };
         let reader = Reader::new(&options).for_evaluation(template, schema);
         match predictor {
-            Some(predictor) => predictor.read(reader, source),
+            Some(predictor) => predictor.read_share(reader, source, group),
             None => reader.read_batches(source, None),
         }
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
-        return read(source, &saved.evaluation_options(), saved.schema(), template).or_else(|error| {
-            read(source, &saved.card.run.read, saved.schema(), template).map_err(|_| error)
+        return read(source, &saved.evaluation_options(), saved.schema(), template, group).or_else(|error| {
+            read(source, &saved.card.run.read, saved.schema(), template, group).map_err(|_| error)
         });
     }
     let generations = generations(run, saved)?;
@@ -168,13 +184,17 @@ fn read_history(
         if !sources.insert(source) {
             continue;
         }
-        let read_training_data = |files: &str, template: &Data| {
-            read(files, options, schema, template).map(|(ratings, _)| ratings).map_err(|error| {
-                Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
-            })
+        let read_training_data = |files: &str, template: &Data, group: Group| match read(
+            files, options, schema, template, group,
+        ) {
+            Ok((ratings, _)) => Ok(ratings),
+            Err(error @ Error::Comm(_)) => Err(error),
+            Err(error) => {
+                Err(Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
+            }
         };
-        let ratings = read_training_data(source, template)?;
-        let actual = checksum(&ratings, &hasher)?;
+        let ratings = read_training_data(source, template, group)?;
+        let actual = checksum(&ratings, &hasher, group)?;
         let readers = generations.iter().filter(|generation| generation.source == *source);
         let mut changed: Vec<_> =
             readers.filter_map(|generation| generation.pairs).filter(|pairs| *pairs != actual).collect();
@@ -187,7 +207,7 @@ fn read_history(
         while !changed.is_empty() {
             let files = file_orders.next().ok_or_else(|| changed_error(source, ALLOWED_CHANGES))?;
             // With a template that has no blocks, the ratings stay in file order.
-            let ordered_ratings = read_training_data(&files, &saved.training_metadata())?;
+            let ordered_ratings = read_training_data(&files, &saved.training_metadata(), Group::single())?;
             for original in std::mem::take(&mut changed) {
                 if !is_one_insertion(&ordered_ratings, &hasher, original, actual)? {
                     changed.push(original);
@@ -202,13 +222,14 @@ fn read_history(
     parts.reverse();
     let ratings = Batches::merge_ratings(parts, predictor.and_then(Predictor::scratch).as_ref())?;
     if let Some(file) = reused.filter(|_| generations.iter().any(|generation| generation.pairs.is_none())) {
-        check_not_replaced(file, saved, &ratings)?;
+        check_not_replaced(file, saved, &ratings, group)?;
     }
     Ok((ratings, Notes::default()))
 }
 
-fn checksum(ratings: &Batches, hasher: &PairHasher) -> Result<PairChecksum> {
-    (0..ratings.len()).map(|index| Ok(hasher.checksum(&*ratings.load(index)?))).sum()
+fn checksum(ratings: &Batches, hasher: &PairHasher, group: Group) -> Result<PairChecksum> {
+    let local = group.local_blocks(ratings.len()).map(|index| Ok(hasher.checksum(&*ratings.load(index)?)));
+    group.all_reduce(local.sum::<Result<PairChecksum>>()?, |sum, other| *sum = *sum + other)
 }
 
 /// Returns whether `ratings`, whose checksum is `actual`, are the `original` pairs with consecutive pairs inserted in one
@@ -280,10 +301,10 @@ fn changed_error(source: &str, rule: &str) -> Error {
 
 /// Checks that `history` has every user and item of the model. Without checksums, this is the only sign of whether a
 /// reused `file` has grown since a parent model read it, or was replaced.
-fn check_not_replaced(file: &str, saved: &SavedModel, history: &Batches) -> Result<()> {
+fn check_not_replaced(file: &str, saved: &SavedModel, history: &Batches, group: Group) -> Result<()> {
     let [mut users, mut items] =
         [saved.card.shape.rows, saved.card.shape.columns].map(|count| vec![false; count]);
-    for index in 0..history.len() {
+    for index in group.local_blocks(history.len()) {
         let Contents::Ratings(ratings) = &history.load(index)?.contents else { continue };
         for (is_rated, indices) in [(&mut users, &ratings.users), (&mut items, &ratings.items)] {
             for index in indices {
@@ -291,7 +312,10 @@ fn check_not_replaced(file: &str, saved: &SavedModel, history: &Batches) -> Resu
             }
         }
     }
-    if users.contains(&false) || items.contains(&false) {
+    let merge = |all: &mut Vec<bool>, other: Vec<bool>| {
+        all.iter_mut().zip(other).for_each(|(all, other)| *all |= other)
+    };
+    if group.all_reduce([users, items].concat(), merge)?.contains(&false) {
         Err(changed_error(file, ALLOWED_CHANGES))
     } else {
         Ok(())

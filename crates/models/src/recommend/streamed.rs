@@ -4,8 +4,9 @@ use super::{ITEMS, Scorer, USERS, add_offset};
 use crate::mf;
 use crate::ranking::{self, Factors, NormTiers, RowSource, ScoredItem, items_of};
 use dunlin::data::Batches;
-use dunlin::model::Predictor;
-use dunlin::util::parallel::{Emit, map_in_order};
+use dunlin::data::distributed::Group;
+use dunlin::model::{Predictor, check_same, check_same_data};
+use dunlin::util::parallel::Emit;
 use dunlin::{Error, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,7 +38,7 @@ impl RowSource for SavedRows<'_> {
 }
 
 /// A recommender that gives the results of [`super::Recommender`] within the memory and thread limits of a
-/// [`Predictor`].
+/// [`Predictor`]. The ranks of a `group` need equal arguments and divide the users, and only rank 0 calls `visit`.
 ///
 /// Its methods fail if the model cannot be read or the budget is too small, and return the errors of `visit`.
 #[derive(Debug)]
@@ -67,7 +68,7 @@ impl StreamedRecommender<'_> {
     }
 
     /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in
-    /// `seen` ([`super::seen_batches`]).
+    /// `seen` ([`super::seen_batches`]). Every rank needs all of `seen`.
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
@@ -76,6 +77,36 @@ impl StreamedRecommender<'_> {
         users: &[u32],
         n: usize,
         seen: &Batches,
+        group: Group,
+        visit: Emit<(usize, Vec<ScoredItem>)>,
+    ) -> Result<()> {
+        check_same(group, "users", &users)?;
+        check_same_data(group, "seen items", seen)?;
+        self.recommend_share((users, group.local_blocks(users.len())), n, seen, group, visit)
+    }
+
+    /// Runs [`StreamedRecommender::recommend_for_users`] for all training users. A rank needs only its local blocks of `seen`.
+    ///
+    /// # Errors
+    /// See [`StreamedRecommender`].
+    pub fn recommend_for_all_users(
+        &self,
+        n: usize,
+        seen: &Batches,
+        group: Group,
+        visit: Emit<(usize, Vec<ScoredItem>)>,
+    ) -> Result<()> {
+        let users: Vec<u32> = (0..self.predictor.model().card.shape.rows as u32).collect();
+        self.recommend_share((&users, seen.users_of(group.local_blocks(seen.len()))), n, seen, group, visit)
+    }
+
+    /// Ranks the items for this rank's `share` of the `users`.
+    fn recommend_share(
+        &self,
+        (users, share): (&[u32], Range<usize>),
+        n: usize,
+        seen: &Batches,
+        group: Group,
         visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
         let load = |batch: Range<usize>| {
@@ -86,10 +117,10 @@ impl StreamedRecommender<'_> {
             ))
         };
         let max_block_bytes = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        let ratings: usize = (0..seen.len()).map(|block| seen.rows(block)).sum();
+        let ratings: usize = seen.rows_by_rank(group)?.iter().sum();
         let bytes_per_user = ratings * size_of::<u32>() / self.predictor.model().card.shape.rows.max(1);
-        let batch_bytes = self.batch_size(users.len(), n) * bytes_per_user;
-        self.rank_in_batches(users.len(), n, 2 * max_block_bytes + batch_bytes, &load, visit)
+        let batch_bytes = self.batch_size(share.len(), n) * bytes_per_user;
+        self.rank_in_batches(share, n, 2 * max_block_bytes + batch_bytes, &load, group, visit)
     }
 
     /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts. It omits their
@@ -102,8 +133,10 @@ impl StreamedRecommender<'_> {
         users: &[Vec<(u32, f32)>],
         excluded: &[Vec<u32>],
         n: usize,
+        group: Group,
         visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
+        check_same(group, "new users or their seen items", &(users, excluded))?;
         let sums = self.scorer.initial_sums(&self.items)?;
         let load = |batch: Range<usize>| {
             let mut rows = Factors { width: self.items.shape().1, values: Vec::new() };
@@ -112,7 +145,14 @@ impl StreamedRecommender<'_> {
             }
             Ok((rows, excluded[batch].to_vec()))
         };
-        self.rank_in_batches(users.len(), n, 2 * size_of_val(&sums[..]), &load, visit)
+        self.rank_in_batches(
+            group.local_blocks(users.len()),
+            n,
+            2 * size_of_val(&sums[..]),
+            &load,
+            group,
+            visit,
+        )
     }
 
     /// Returns how many of `count` users are ranked together, for lists of `n` items.
@@ -120,16 +160,17 @@ impl StreamedRecommender<'_> {
         count.clamp(1, ranking::users_per_batch(n.min(self.items.shape().0)))
     }
 
-    /// Ranks the items for `count` users in parallel batches. `load` needs `load_bytes` of memory.
+    /// Ranks the items for this rank's `share` of the users, in parallel batches. `load` needs `load_bytes` of memory.
     fn rank_in_batches(
         &self,
-        count: usize,
+        share: Range<usize>,
         n: usize,
         load_bytes: usize,
         load: &(dyn Fn(Range<usize>) -> Result<Batch> + Sync),
+        group: Group,
         visit: Emit<(usize, Vec<ScoredItem>)>,
     ) -> Result<()> {
-        let n = n.min(self.items.shape().0);
+        let (count, n) = (share.len(), n.min(self.items.shape().0));
         let batch_size = self.batch_size(count, n);
         let queue_bytes = MAX_QUEUED_BATCHES * batch_size * n * size_of::<ScoredItem>();
         let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
@@ -140,8 +181,8 @@ impl StreamedRecommender<'_> {
                 Err(_) => (self.predictor.threads_for(bytes)?, NormTiers::single(item_count)),
             };
         let produce = |task: usize, emit: Emit<Vec<(usize, Vec<ScoredItem>)>>| {
-            let first = task * batch_size;
-            let (rows, seen) = load(first..count.min(first + batch_size))?;
+            let first = share.start + task * batch_size;
+            let (rows, seen) = load(first..share.end.min(first + batch_size))?;
             let ((users, offsets), mut lists) = (self.scorer.split_offsets(rows), Vec::new());
             ranking::rank_items(
                 &users,
@@ -154,7 +195,8 @@ impl StreamedRecommender<'_> {
             )?;
             emit(lists)
         };
-        map_in_order(
+        self.predictor.map_on_ranks(
+            group,
             count.div_ceil(batch_size),
             (threads, MAX_QUEUED_BATCHES),
             &produce,

@@ -18,7 +18,7 @@ pub(super) fn write(
     format: PredictionFormat,
     out: &mut ParquetWriter,
 ) -> Result<()> {
-    let PredictionInput { data, ids, .. } = input;
+    let PredictionInput { data, group, ids, .. } = input;
     let has_label = formatter.predicted.is_classification();
     // A row is a sequence of 4-byte words: the class, if there is one, and then the values.
     let encode = |_: usize, values: &[f32], row: &mut Vec<u8>| {
@@ -33,7 +33,7 @@ pub(super) fn write(
         }
     };
     let mut batcher = Batcher { formatter, format, ids, pending: Vec::new(), width: 0 };
-    formatter.predictor.predict(&data, &encode, &mut |rows| {
+    formatter.predictor.predict(&data, group, &encode, &mut |rows| {
         batcher.pending.extend_from_slice(&rows.bytes);
         batcher.width = rows.width;
         if batcher.pending.len() >= BATCH_BYTES { batcher.flush(out) } else { Ok(()) }

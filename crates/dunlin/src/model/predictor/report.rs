@@ -3,6 +3,7 @@
 use super::{CHUNK_BYTES, Predictor};
 use crate::algorithm::Baseline;
 use crate::data::Batches;
+use crate::data::distributed::Group;
 use crate::evaluation::{Evaluation, Evaluator, SORT_BYTES, Task};
 use crate::model::{Metrics, SavedModel};
 use crate::{Data, Result, Sums};
@@ -54,7 +55,7 @@ impl SavedModel {
 
 impl Predictor {
     /// Returns the result of [`SavedModel::evaluation`], computed within the limits. `metrics` is the result of
-    /// [`Predictor::evaluate`] for the same `data` and `seen`.
+    /// [`Predictor::evaluate`] for the same `data` and `seen`. Only rank 0 gets the evaluation.
     ///
     /// # Errors
     /// Returns the errors of [`Predictor::predict`], or an error if a scratch file cannot be used.
@@ -63,18 +64,25 @@ impl Predictor {
         data: &Batches,
         seen: Option<&Batches>,
         metrics: &Metrics,
+        group: Group,
     ) -> Result<Option<Evaluation>> {
-        let Some(task) = self.saved.task() else { return self.compare_with_baseline(data, seen, metrics) };
+        let Some(task) = self.saved.task() else {
+            return self.compare_with_baseline(data, seen, metrics, group);
+        };
         // The encoded rows are small, so the scores can use the memory that is reserved for unwritten output.
-        let mut evaluator = Evaluator::new(task, self.schedule(self.plan(data).1)?.1);
+        let mut evaluator = Evaluator::new(task, self.schedule(self.plan(data, group)?.1)?.1);
         self.map_predictions(
             data,
+            group,
             &|encoded: &mut Vec<u32>, row, values| {
                 task.encode(row.block, row.index, values, encoded);
                 size_of_val(&encoded[..]) >= CHUNK_BYTES
             },
             &mut |encoded| evaluator.add(&encoded),
         )?;
+        if group.rank() > 0 {
+            return Ok(None);
+        }
         evaluator.finish(&self.saved.card.shape, &self.saved.names)
     }
 
@@ -83,20 +91,27 @@ impl Predictor {
         data: &Batches,
         seen: Option<&Batches>,
         metrics: &Metrics,
+        group: Group,
     ) -> Result<Option<Evaluation>> {
-        let (saved, mut counts, mut sums) = (&self.saved, Vec::new(), Sums::default());
+        let (saved, mut counts) = (&self.saved, Vec::new());
         if let Some(seen) = seen {
             counts.resize(saved.card.shape.columns, 0);
-            for index in 0..seen.len() {
+            for index in group.local_blocks(seen.len()) {
                 seen.load(index)?.count_users_per_item(&mut counts);
             }
+            counts = group.all_reduce(counts, |sums, other| {
+                sums.iter_mut().zip(other).for_each(|(sum, count)| *sum += count)
+            })?;
         }
         let Some(baseline) = saved.algorithm.baseline(&saved.params, &counts) else { return Ok(None) };
-        for index in 0..data.len() {
-            let block = data.load(index)?;
-            let beside = seen.map(|seen| seen.load(seen.block_of_user(block.first_row))).transpose()?;
-            baseline.measure(&block, beside.as_deref(), &mut sums);
-        }
-        Ok(saved.compare(&baseline, &sums, metrics))
+        let sums = group.fold(Sums::default(), |sums| {
+            for index in group.local_blocks(data.len()) {
+                let block = data.load(index)?;
+                let beside = seen.map(|seen| seen.load(seen.block_of_user(block.first_row))).transpose()?;
+                baseline.measure(&block, beside.as_deref(), sums);
+            }
+            Ok(())
+        })?;
+        Ok(saved.compare(&baseline, &sums, metrics).filter(|_| group.rank() == 0))
     }
 }
