@@ -276,17 +276,21 @@ fn wait_for_quorum(
     (quorum, state): (Quorum, &SharedState),
     check: WaitCheck<'_>,
 ) -> Result<(Welcome, Vec<Stream>)> {
+    let mut ever_joined = BTreeSet::new();
     loop {
         if let Some(started) = state.lock().start_generation_if_ready(&quorum, &identity.job) {
             return Ok(started);
         }
         let joined = state.lock().waiting_workers();
         check(&joined)?;
+        ever_joined.extend(&joined);
         if state.lock().awaits_busy_member() {
             deadline.restart();
             state.lock().extend_waits();
         }
         if deadline.has_passed() {
+            // Workers that started earlier have already reached their own deadlines and left.
+            let joined = if ever_joined.len() + 1 < quorum.min_nodes() { ever_joined } else { joined };
             return Err(timeout_error(identity, quorum.min_nodes(), &joined, listener, *deadline));
         }
         for (stream, hello) in listener.poll(identity) {
