@@ -127,7 +127,8 @@ fn ranks_with_different_work_are_rejected() {
     let (first, second) = (host(), host());
     let line = "predict run train.csv --missing drop";
     assert_all_fail(&[(&first, line), (&second, &format!("{line} --labels"))], "differ in their arguments");
-    assert_all_fail(&[(&first, "predict run -"); 2], "standard input (-) cannot be read by several ranks");
+    assert_all_fail(&[(&first, "predict run -"); 2], "standard input cannot be read");
+    assert_all_fail(&[(&first, "recommend run --users -"); 2], "standard input cannot be read");
     for (host, seed) in [(&first, 1), (&second, 2)] {
         for (out, seed) in [("same", 1), ("other", seed)] {
             let line =
@@ -177,4 +178,45 @@ fn an_error_or_a_failure_on_one_rank_ends_all_without_output() {
     ranks[1].signal(Signal::KILL);
     ranks.remove(0).wait().assert_exit(4);
     assert!(!dir.path("out.csv").exists());
+}
+
+#[test]
+fn an_io_error_on_one_rank_is_not_retried_while_the_others_wait() {
+    let dir = host();
+    dir.run_line("train mf --train train.csv --missing drop --epochs 1 --out mf").assert_exit(0);
+    dir.write("hosts.txt", addresses(2).join("\n"));
+    let line =
+        "recommend mf --all --seen train.csv --missing drop --memory 99MB --cluster hosts:hosts.txt --rank";
+    let ranks = [("0", "absent"), ("1", ".")].map(|(rank, scratch)| {
+        dir.start_with_env(
+            &[&line.split(' ').collect::<Vec<_>>()[..], &[rank]].concat(),
+            &[("TMPDIR", scratch)],
+        )
+    });
+    for rank in ranks {
+        assert_contains(&rank.wait().assert_exit(1).err, "cannot create the scratch file");
+    }
+}
+
+#[test]
+fn all_ranks_succeed_if_the_output_is_closed_early() {
+    let dir = host();
+    dir.write("test.csv", table(0..40_000));
+    let predict =
+        format!("{} predict run test.csv --missing drop --cluster env", env!("CARGO_BIN_EXE_dunlin"));
+    let script = format!("({predict}; echo exit $? >&2) | head -n 1");
+    let output = dir.run(&["run", "-n", "3", "--", "sh", "-c", &script]).assert_exit(0);
+    assert_eq!((output.out.lines().count(), output.err.matches("exit 0").count()), (1, 3), "{}", output.err);
+    assert!(!output.err.contains("closed"), "{}", output.err);
+}
+
+#[test]
+fn a_timeout_names_only_the_rank_that_never_joined() {
+    let dir = TestDir::new();
+    dir.write("hosts.txt", addresses(3).join("\n"));
+    let start = |flags| dir.start_line(&format!("predict run data --cluster hosts:hosts.txt {flags}"));
+    let (mut leader, worker) = (start("--rank 0 --stall-timeout 10"), start("--rank 1"));
+    leader.wait_for_stderr("2 of 3");
+    worker.signal(Signal::KILL); // as when it reaches its own timeout first
+    assert_contains(&leader.wait().assert_exit(1).err, "; rank 2 is missing");
 }

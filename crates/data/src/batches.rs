@@ -87,11 +87,6 @@ impl Reader<'_> {
         scratch: Option<&Scratch>,
         group: Group,
     ) -> Result<Option<(Batches, Notes)>> {
-        if source == "-" {
-            return Err(Error::Usage(
-                "standard input (-) cannot be read by several ranks; name a file".into(),
-            ));
-        }
         let Some(files) = FileSet::list(source, None, group)? else { return Ok(None) };
         let is_corpus =
             group.all_reduce(matches!(self.find_corpus(source), Ok(Some(_))), |any, next| *any |= next)?;

@@ -5,12 +5,13 @@ pub use crate::election::Coordinator;
 use crate::control::RunControl;
 use crate::election::DEFAULT_PORT;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
-use dunlin::comm::{Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
+use dunlin::comm::{self, Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
 use dunlin::data::distributed::Group;
 use dunlin::loading::with_equal_ranks;
 use dunlin::train::JOINING;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -158,11 +159,17 @@ impl ClusterSpec {
                 "--cluster: `dunlin {name}` supports env and hosts:FILE; on one machine, use --workers"
             )));
         };
-        Ok(hosts.run_closure(name, |comm| {
+        let outcome = hosts.run_closure(name, |comm| {
             comm.waits.stall_timeout = stall_timeout;
-            with_equal_ranks(comm, &format!("running {name}"), body)?;
-            comm.barrier() // No rank may succeed before rank 0 has written the output.
-        })?)
+            match with_equal_ranks(comm, &format!("running {name}"), body) {
+                // The reader of the output needs no more of it, so all ranks can end successfully.
+                Err(Error::Io { source, .. }) if source.kind() == ErrorKind::BrokenPipe => {
+                    Err(comm::Error::Failed { status: 0, text: "the output was closed".into() })
+                }
+                result => result.map_err(Into::into).and_then(|()| comm.barrier()), // Wait for the output of rank 0.
+            }
+        });
+        outcome.or_else(|error| if error.status() == 0 { Ok(()) } else { Err(error.into()) })
     }
 
     /// Builds a cluster of `ranks` ranks whose leader is not elected.
@@ -276,7 +283,7 @@ fn rendezvous_address(text: &str) -> Result<String> {
         .ok_or_else(invalid)
 }
 
-fn invalid_flag(flag: &str, error: &dunlin::comm::Error) -> Error {
+fn invalid_flag(flag: &str, error: &comm::Error) -> Error {
     Error::Usage(format!("{flag}: {error}"))
 }
 

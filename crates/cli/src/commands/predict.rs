@@ -69,7 +69,7 @@ impl Predict {
     pub(crate) fn run(self) -> Result<()> {
         let Predict { file, read_args, labels, table, json, id_columns, output, .. } = &self;
         let options = (file, read_args, labels, table, json, id_columns, output);
-        self.ranks.run("predict", &options, |group| self.run_in(group))
+        self.ranks.run("predict", &options, std::slice::from_ref(file), |group| self.run_in(group))
     }
 
     fn run_in(&self, group: Group) -> Result<()> {
@@ -130,7 +130,8 @@ impl Predict {
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
         let Eval { file, read_args, seen, json, report, .. } = &self;
-        self.ranks.run("eval", &(file, read_args, seen, json, report), |group| self.run_in(group))
+        let inputs = [std::slice::from_ref(file), &seen.seen].concat();
+        self.ranks.run("eval", &(file, read_args, seen, json, report), &inputs, |group| self.run_in(group))
     }
 
     fn run_in(&self, group: Group) -> Result<()> {

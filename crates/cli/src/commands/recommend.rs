@@ -65,14 +65,17 @@ pub(crate) struct Recommend {
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
         let Recommend { all, new, similar, n, json, output, seen, read_args, .. } = &self;
-        self.ranks.run("recommend", &(all, new, similar, n, json, output, seen, read_args), |group| {
-            self.run_in(group)
-        })
+        self.ranks.run(
+            "recommend",
+            &(all, new, similar, n, json, output, seen, read_args),
+            &self.inputs(),
+            |group| self.run_in(group),
+        )
     }
 
     fn run_in(&self, group: Group) -> Result<()> {
         if let Some(path) = self.output.as_ref().filter(|_| group.rank() == 0) {
-            output::check_path(path, || self.inputs(), self.json)?;
+            output::check_path(path, || [stored_inputs(&self.run), self.inputs()].concat(), self.json)?;
         }
         let predictor = self.limits.open(&self.run, group)?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
@@ -116,8 +119,7 @@ impl Recommend {
 
     fn inputs(&self) -> Vec<String> {
         let users = self.users.iter().map(|file| file.display().to_string());
-        let files = users.chain(self.seen.seen.clone()).chain(self.new.clone());
-        stored_inputs(&self.run).into_iter().chain(files).collect()
+        users.chain(self.seen.seen.clone()).chain(self.new.clone()).collect()
     }
 
     /// Returns the names and indices of the requested users.

@@ -36,11 +36,13 @@ pub(crate) struct RankArgs {
 }
 
 impl RankArgs {
-    /// Runs `body`, which is the command `name`, in the group of all ranks. They must have equal `options`.
+    /// Runs `body`, which is the command `name`, in the group of all ranks. They must have equal `options`, and
+    /// cannot share standard input as one of the `inputs`.
     pub(crate) fn run(
         &self,
         name: &str,
         options: &dyn Debug,
+        inputs: &[String],
         body: impl FnOnce(Group) -> Result<()>,
     ) -> Result<()> {
         let Some(cluster) = &self.cluster else {
@@ -55,13 +57,16 @@ impl RankArgs {
         if self.rank.is_some() && !matches!(cluster, ClusterSpec::Hosts(_)) {
             return Err(Error::Usage("--rank requires --cluster hosts:FILE".into()));
         }
+        if inputs.iter().any(|input| ["-", "/dev/stdin"].contains(&input.as_str())) {
+            return Err(Error::Usage("standard input cannot be read by several ranks; name a file".into()));
+        }
         let mut settings = ClusterOptions::default();
         (settings.rank, settings.insecure) = (self.rank, self.insecure);
         settings.token = read_token(None, self.token_file.as_deref())?;
         settings.rendezvous_timeout = self.stall_timeout.map(f64::from);
         let stall_timeout = settings.rendezvous_timeout.map_or(STALL_TIMEOUT, Duration::from_secs_f64);
         cluster.run_on_ranks(name, &settings, stall_timeout, |group| {
-            check_same(group, "arguments", &format!("{options:?}"))?;
+            check_same(group, "arguments for the input or the output", &format!("{options:?}"))?;
             body(group)
         })
     }

@@ -304,7 +304,10 @@ impl<'a> Group<'a> {
 
     /// Returns the local `result` if no rank has an error. Otherwise all ranks return the error of the lowest
     /// rank that has one.
-    pub(crate) fn share_error<T>(self, result: Result<T>) -> Result<T> {
+    ///
+    /// # Errors
+    /// Returns that error, or an error if a rank fails.
+    pub fn share_error<T>(self, result: Result<T>) -> Result<T> {
         if self.size() == 1 {
             return result;
         }

@@ -169,10 +169,13 @@ fn read_history(
         }
     };
     if let Some(source) = source {
-        // Models without a schema may need the training file's options.
-        return read(source, &saved.evaluation_options(), saved.schema(), template, group).or_else(|error| {
-            read(source, &saved.card.run.read, saved.schema(), template, group).map_err(|_| error)
-        });
+        return match read(source, &saved.evaluation_options(), saved.schema(), template, group) {
+            // Models without a schema may need the training file's options. Only these errors occur on all ranks.
+            Err(error @ (Error::Data(_) | Error::Usage(_))) => {
+                read(source, &saved.card.run.read, saved.schema(), template, group).map_err(|_| error)
+            }
+            result => result,
+        };
     }
     let generations = generations(run, saved)?;
     let hasher = PairHasher::new(&saved.card.shape, &saved.names);

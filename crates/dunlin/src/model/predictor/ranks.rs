@@ -23,7 +23,7 @@ impl Predictor {
                 return Ok(share);
             }
         }
-        let (data, notes) = self.read(reader, source)?;
+        let (data, notes) = group.share_error(self.read(reader, source))?;
         check_same_data(group, &format!("data in {source}"), &data)?;
         Ok((data, notes))
     }
