@@ -101,6 +101,7 @@ class Backend:
             _call_before(_NormBase, "reset_running_stats", self._before_use)  # New statistics must suit the average.
             # Lightning copies the weights of rank 0 to the other ranks before it validates, tests or predicts.
             _call_before(dist_utils, "_sync_module_states", lambda module, *_, **__: self._before_use(module))
+            _call_before(torch.export, "export", lambda mod, *_, **__: self._before_use(mod))
             # These compute a weight before they delete its parameters, so a hook on the deletion would be too late.
             _call_before(parametrize, "remove_parametrizations", lambda module, *_, **__: self._before_use(module))
             for owner in (WeightNorm, SpectralNorm, prune.BasePruningMethod):

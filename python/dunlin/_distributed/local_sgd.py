@@ -365,6 +365,12 @@ class LocalSgd:
         others = [header["checksums"] for header in headers]  # Another rank may have freed a model.
         return [name for name, value in checksums.items() if any(each.get(name, value) != value for each in others)]
 
+    def _overwritten_on_all_ranks(self, names: list[str]) -> list[str]:
+        """Return those of `names` that no rank has left at the average. One rank alone may have loaded a checkpoint."""
+        own = [name for name in self._weights.overwritten() if name in names] if names else []
+        headers = self._job.run("the comparison with the average", list, overwritten=own)
+        return [name for name in own if all(name in header["overwritten"] for header in headers)]
+
     def _warn_about_differences(self) -> None:
         group, parameters = self._job.group, self._replica.parameters()
         # A parameter that never trained and was identical at the last average cannot give a warning, so it is not read.
@@ -380,7 +386,16 @@ class LocalSgd:
             }
         )
         frozen = [name for name in frozen if name in current]
-        if not self._warn_about_unaveraged(current) and group.rank == 0 and frozen:
+        overwritten = self._overwritten_on_all_ranks(current)
+        has_warned = self._warn_about_unaveraged(current)
+        if not has_warned and group.rank == 0 and overwritten:
+            group.warn_once(
+                "overwritten",
+                f"every rank has replaced the average of parameter {overwritten[0]} with values of its own, such as a "
+                "moving average of its replica, so a model that was saved afterward lacks the latest steps of the "
+                "other ranks. Average those values with all_reduce, or use --strategy allreduce",
+            )
+        if not has_warned and group.rank == 0 and frozen:
             group.warn_once(
                 "frozen",
                 f"parameter {frozen[0]} differs between the ranks, because --strategy {self._job.settings.strategy} "

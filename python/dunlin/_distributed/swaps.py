@@ -107,6 +107,11 @@ class TrainedWeights:
         restored = [slot for slot, value in self._unconstrained.items() if has_values(slot.parameter, value)]
         return [slot.name for slot in [*self._swapped, *restored]]
 
+    def overwritten(self) -> list[str]:
+        """Return the names of the averaged parameters that do not have their mean."""
+        means = ((name, self._means.get(id(tensor))) for name, tensor in self._replica.parameters().items())
+        return [name for name, entry in means if entry and not has_values(entry[0], entry[2])]
+
     def removed(self) -> list[str]:
         """Return the names of the parameters that left the models before the average, and have not returned."""
         return [slot.name for slot in self._absent(self._removed)]

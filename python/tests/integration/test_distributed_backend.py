@@ -1716,6 +1716,38 @@ def test_copying_the_weights_of_rank_0_begins_with_an_average():
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
+def train_and_export():
+    model = DistributedDataParallel(network := mlp())
+    train(model, sgd(model), map(batch, range(3)))
+    exported = parameters(torch.export.export(network, (batch(0)[0],)))
+    return exported, parameters(network.eval())
+
+
+def test_an_exported_model_is_the_average():
+    for exported, average in launch(in_group, Settings("local:8"), train_and_export):
+        torch.testing.assert_close(exported, average, rtol=0, atol=0)
+
+
+def restore_own_weights_after_the_average(ranks):
+    backend = Backend(settings := Settings("local:8"), connect(settings))
+    dist.init_process_group()
+    model = DistributedDataParallel(mlp())
+    train(model, sgd(model), map(batch, range(3)))
+    own = [0.9 * weight for weight in parameters(model)]
+    model.eval()
+    for parameter, value in zip(model.parameters(), own if launcher_rank() in ranks else [], strict=False):
+        parameter.data.copy_(value)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        backend.finish()
+    return ["values of its own" in str(each.message) for each in caught]
+
+
+@pytest.mark.parametrize(("ranks", "expected"), [([0, 1], [[True], []]), ([0], [[], []])])
+def test_replacing_the_average_on_all_ranks_gives_a_warning(ranks, expected):
+    assert launch(restore_own_weights_after_the_average, ranks, ranks=2) == expected
+
+
 def unsupported_features():
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
