@@ -34,6 +34,7 @@ fn ranks_are_numbered_across_nodes() {
             ["2 0 1 6 2 localhost:29400 job", "3 1 1 6 2 localhost:29400 job"]
         );
     }
+    assert_eq!(run("--rdzv-endpoint= --master-addr host", "echo $MASTER_ADDR").assert_exit(0).out, "host\n");
     let output = run("--standalone --master-addr localhost", "echo $WORLD_SIZE $MASTER_ADDR").assert_exit(0);
     assert_eq!(output.out, "1 127.0.0.1\n");
 }
@@ -81,6 +82,32 @@ fn c10d_restarts_with_the_remaining_nodes() {
     assert_eq!(lost.wait().assert_exit(1).out, "0 3\n");
     for survivor in survivors {
         assert_eq!(survivor.wait().assert_exit(0).out, "0 3\n1 2\n");
+    }
+}
+
+#[test]
+fn c10d_does_not_restart_beside_a_job_that_has_tolerated_the_failure() {
+    let dir = TestDir::new();
+    let flags = c10d_flags("1:2")
+        + " --rdzv-conf last_call_timeout=5,join_timeout=1 -n 1 --min-workers 1 --max-restarts 1";
+    let script = "echo started; test $RANK = 0 || exit 9; until test -e done; do sleep 0.05; done";
+    let [running, failed] = [0, 1].map(|node| start(&dir, &format!("{flags} --node-rank {node}"), script));
+    let failed = failed.wait().assert_exit(9);
+    assert_eq!(failed.out, "started\n");
+    assert_contains(&failed.err, "rank 1 exited (exit status: 9)");
+    assert_contains(&failed.err, "may still be running");
+    dir.write("done", "");
+    running.wait().assert_exit(0);
+}
+
+#[test]
+fn c10d_waits_for_the_ranks_of_min_workers() {
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=1 -n 1 --min-workers 2");
+    let mut first = start(&dir, &flags, "echo $WORLD_SIZE");
+    first.wait_for_stderr("waiting for the other nodes"); // That takes longer than the last call.
+    for node in [start(&dir, &flags, "echo $WORLD_SIZE"), first] {
+        assert_eq!(node.wait().assert_exit(0).out, "2\n");
     }
 }
 

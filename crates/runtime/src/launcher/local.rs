@@ -21,7 +21,7 @@ use dunlin::{Error, Result};
 use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
 use logs::Logs;
-use nodes::{Layout, MAX_LOCAL_RANKS};
+use nodes::{Layout, MAX_LOCAL_RANKS, PreviousAttempt};
 use reports::Reports;
 use rustix::process::Signal;
 use startup::StartupMonitor;
@@ -181,13 +181,24 @@ impl LocalLauncher {
             _ => "none".into(),
         });
         let (log_directory, mut restarts) = (self.logs.job_directory(&run_id), 0);
+        let (mut previous, mut code) = (None, 0);
         loop {
-            let layout = self.find_layout(|| requests.take_termination() || requests.is_stopping())?;
-            let min_ranks = self.min_ranks_of(layout.world_size)?;
+            let layout =
+                match self.find_layout(previous, || requests.take_termination() || requests.is_stopping()) {
+                    Err(error @ Error::Comm(_)) if previous.is_some() => {
+                        log_line(&format!("dunlin: cannot restart: {error}"));
+                        return Ok(code);
+                    }
+                    layout => layout?,
+                };
+            let (nodes, min_ranks) = (layout.nodes, self.min_ranks_of(layout.world_size)?);
             let directory = log_directory.join(format!("attempt_{restarts}"));
             let logs = Logs::create(&self.logs, &directory, self.ranks, self.role_name())?;
-            let code = self
-                .supervise(&Attempt { run_id: &run_id, restarts, layout, min_ranks, logs }, &mut requests)?;
+            let attempt = Attempt { run_id: &run_id, restarts, layout, min_ranks, logs };
+            let is_over;
+            (code, is_over) = self.supervise(&attempt, &mut requests)?;
+            drop(attempt); // This prints the remaining output.
+            previous = Some(PreviousAttempt { nodes, is_over });
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }
@@ -196,15 +207,15 @@ impl LocalLauncher {
         }
     }
 
-    /// Starts the local ranks, and returns the run's exit code once they have exited.
-    fn supervise(&self, attempt: &Attempt, requests: &mut StopRequests) -> Result<i32> {
+    /// Starts the local ranks, and waits for them. Returns the exit code, and whether a local failure has ended the job on all nodes.
+    fn supervise(&self, attempt: &Attempt, requests: &mut StopRequests) -> Result<(i32, bool)> {
         let (timeouts, clock, has_failover) = (Timeouts::from_env()?, Clock::start(), self.has_failover());
         let Layout { first_rank, world_size, .. } = attempt.layout;
         let remote_ranks = world_size - self.ranks;
         let local_ranks = first_rank..first_rank + self.ranks;
         let mut ranks = Driver::new(RESTART_POLICY);
         local_ranks.clone().for_each(|rank| ranks.start(rank));
-        let (mut replaced, mut failure) = (BTreeSet::new(), None);
+        let (mut replaced, mut failure, mut is_over) = (BTreeSet::new(), None, false);
         let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
         let reports = Reports::new(has_failover)?;
         let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover.then_some(&reports));
@@ -245,10 +256,14 @@ impl LocalLauncher {
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
                 } else if was_last_leader || others.len() + successes + remote_ranks < attempt.min_ranks {
-                    if !is_stopping && !others.is_empty() {
-                        log("stopping the other ranks");
+                    if !is_stopping {
+                        log(if others.is_empty() {
+                            "the job has failed"
+                        } else {
+                            "stopping the other ranks"
+                        });
                     }
-                    failure = Some(exit_code(status));
+                    (failure, is_over) = (Some(exit_code(status)), true);
                     if self.uses_backend && !is_stopping {
                         ranks.signal_all(Signal::USR2);
                         others.iter().for_each(|other| ranks.kill_at(*other, now + SAVE_GRACE));
@@ -265,6 +280,9 @@ impl LocalLauncher {
                     log("starting a replacement");
                 } else if others.is_empty() && succeeded_at.is_none() {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
+                    if !is_stopping {
+                        log("no rank is left on this machine");
+                    }
                 } else if !is_stopping {
                     log("the other ranks continue");
                     startup.record_exit(rank, exit_code(status));
@@ -276,7 +294,7 @@ impl LocalLauncher {
                 startup.poll(|| ranks.active_slots().into_iter().all(is_connecting), now, exit_grace);
             if let (Some((rank, code)), None) = (awaited, failure) {
                 log_line(&format!("dunlin: the ranks cannot connect without rank {rank}; stopping them"));
-                failure = Some(code);
+                (failure, is_over) = (Some(code), true);
                 ranks.stop_all(now + exit_grace);
             }
             let is_overdue = succeeded_at.is_some_and(|succeeded_at| now.since(succeeded_at) > exit_grace);
@@ -306,7 +324,7 @@ impl LocalLauncher {
                 "dunlin: the leader failed, and no other rank took over, so the result may not have been saved",
             );
         }
-        Ok(failure.or(leader.failure()).unwrap_or(0))
+        Ok((failure.or(leader.failure()).unwrap_or(0), is_over))
     }
 
     fn validate(&self) -> Result<()> {

@@ -114,7 +114,12 @@ fn parse_endpoint(text: &str) -> std::result::Result<(String, Option<u16>), &'st
         Some((host, port)) => (host, Some(port.parse().map_err(|_| "expected a port from 0 to 65535")?)),
         None => (text, None),
     };
-    if host.is_empty() { Err("expected HOST or HOST:PORT") } else { Ok((host.into(), port)) }
+    // As in torchrun, an empty value stands for none.
+    if host.is_empty() && !text.is_empty() {
+        Err("expected HOST or HOST:PORT")
+    } else {
+        Ok((host.into(), port))
+    }
 }
 
 /// Gives an absent flag the value of the variable `PET_NAME`, as torchrun does. Kubeflow configures jobs in this way.
@@ -180,7 +185,7 @@ impl TorchrunArgs {
             rendezvous.local_addr = self.local_addr;
         }
         if !self.standalone && (is_static || nodes > 1) {
-            let (host, port) = match self.rdzv_endpoint {
+            let (host, port) = match self.rdzv_endpoint.filter(|(host, _)| !host.is_empty()) {
                 Some((host, port)) => {
                     (Some(host), port.or(Some(if is_static { STATIC_PORT } else { C10D_PORT })))
                 }

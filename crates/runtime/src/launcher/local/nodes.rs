@@ -54,6 +54,14 @@ pub(super) struct Layout {
     pub(super) dunlin_port: Option<u16>,
 }
 
+/// What a launcher knows about its attempt that has failed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct PreviousAttempt {
+    pub(super) nodes: usize,
+    /// Whether the failure has ended the job. Otherwise the ranks of other nodes may have tolerated it.
+    pub(super) is_over: bool,
+}
+
 /// What a launcher tells the others in a rendezvous.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Node {
@@ -64,6 +72,7 @@ struct Node {
     /// The host and two free ports for rank 0, in case this node gets it.
     host: String,
     ports: [u16; 2],
+    previous: Option<PreviousAttempt>,
 }
 
 impl LocalLauncher {
@@ -71,12 +80,16 @@ impl LocalLauncher {
     ///
     /// # Errors
     /// Returns [`Error::Interrupted`] if `should_stop` ends a rendezvous, or the error of that rendezvous.
-    pub(super) fn find_layout(&self, mut should_stop: impl FnMut() -> bool) -> Result<Layout> {
+    pub(super) fn find_layout(
+        &self,
+        previous: Option<PreviousAttempt>,
+        mut should_stop: impl FnMut() -> bool,
+    ) -> Result<Layout> {
         // The second port is higher, because the workers of `dunlin.join` listen above it.
         let ports: [u16; 2] = find_ports()?;
         let Some(rendezvous) = self.rendezvous.clone() else { return Ok(self.static_layout(ports)) };
         let (launcher, (sender, receiver)) = (self.clone(), channel());
-        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports)));
+        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports, previous)));
         std::thread::Builder::new().spawn(meet).map_err(Error::io("cannot start the rendezvous"))?;
         let (clock, mut log_after) = (Clock::start(), Some(Timeouts::from_env()?.rendezvous_log_delay));
         loop {
@@ -114,26 +127,39 @@ impl LocalLauncher {
         }
     }
 
-    /// Runs the rendezvous, and repeats it if a node fails during it.
-    fn meet(&self, rendezvous: &NodeRendezvous, ports: [u16; 2]) -> Result<Layout> {
-        let clock = Clock::start();
-        let (nodes, own_index) = loop {
-            match self.exchange(rendezvous, ports) {
-                Ok(result) => break result,
-                Err(comm::Error::Lost(_))
-                    if clock.now().seconds() < rendezvous.join_timeout.as_secs_f64() =>
-                {
-                    sleep(RETRY_DELAY);
+    /// Repeats the rendezvous until its nodes can start an attempt.
+    fn meet(
+        &self,
+        rendezvous: &NodeRendezvous,
+        ports: [u16; 2],
+        previous: Option<PreviousAttempt>,
+    ) -> Result<Layout> {
+        let (clock, endpoint) = (Clock::start(), self.endpoint());
+        let mut layout = loop {
+            let obstacle = match self.exchange(rendezvous, ports, previous) {
+                Ok((nodes, own_index)) => {
+                    let layout = assign_ranks(&nodes, own_index)?;
+                    match self.find_obstacle(&nodes, layout.world_size) {
+                        Some(obstacle) => obstacle,
+                        None => break layout,
+                    }
                 }
+                // A node has failed, or the others have started without this one.
+                Err(error @ comm::Error::Lost(_)) => error.to_string(),
                 Err(comm::Error::Launch(reason)) => {
-                    let text =
-                        format!("{reason} (in the rendezvous at {}, each node is one rank)", self.endpoint());
+                    let text = format!("{reason} (in the rendezvous at {endpoint}, each node is one rank)");
                     return Err(comm::Error::Launch(text).into());
                 }
                 Err(error) => return Err(error.into()),
+            };
+            if clock.now().seconds() >= rendezvous.join_timeout.as_secs_f64() {
+                return Err(comm::Error::Launch(format!(
+                    "the rendezvous at {endpoint} timed out: {obstacle}"
+                ))
+                .into());
             }
+            sleep(RETRY_DELAY);
         };
-        let mut layout = assign_ranks(&nodes, own_index)?;
         layout.dunlin_port = layout.dunlin_port.filter(|_| std::env::var_os("DUNLIN_PORT").is_none());
         let Layout { node_rank, nodes, world_size, .. } = layout;
         log_line(&format!(
@@ -143,8 +169,28 @@ impl LocalLauncher {
         Ok(layout)
     }
 
+    /// Returns the reason why `nodes`, which have `world_size` ranks, must wait for more.
+    fn find_obstacle(&self, nodes: &[Node], world_size: usize) -> Option<String> {
+        let previous: Vec<PreviousAttempt> = nodes.iter().filter_map(|node| node.previous).collect();
+        let may_be_running = previous.iter().all(|attempt| !attempt.is_over)
+            && previous.iter().any(|attempt| attempt.nodes > previous.len());
+        if may_be_running {
+            return Some(
+                "the job may still be running on other nodes, which a restart would duplicate".into(),
+            );
+        }
+        let min_ranks =
+            self.min_ranks.filter(|min_ranks| world_size < *min_ranks && nodes.len() < self.nodes)?;
+        Some(format!("the nodes have {world_size} ranks, but --min-workers is {min_ranks}"))
+    }
+
     /// Returns all nodes, and the index of this one. The launcher that can listen at the endpoint comes first.
-    fn exchange(&self, rendezvous: &NodeRendezvous, ports: [u16; 2]) -> comm::Result<(Vec<Node>, usize)> {
+    fn exchange(
+        &self,
+        rendezvous: &NodeRendezvous,
+        ports: [u16; 2],
+        previous: Option<PreviousAttempt>,
+    ) -> comm::Result<(Vec<Node>, usize)> {
         let &NodeRendezvous { min_nodes, join_timeout, last_call_timeout, .. } = rendezvous;
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let hosts = Hosts {
@@ -153,6 +199,7 @@ impl LocalLauncher {
             return_within: last_call_timeout,
             insecure: token.is_empty(), // A plain `torch.distributed` job has no secret, and its own ports are open.
             token,
+            knocked: Some(|| {}), // A surplus node waits instead of being rejected.
             ..Hosts::dynamic(self.endpoint(), self.nodes)
         };
         let mut comm = hosts.open()?;
@@ -167,6 +214,7 @@ impl LocalLauncher {
             ranks: self.ranks,
             host: host.unwrap_or_default().trim_matches(['[', ']']).into(),
             ports,
+            previous,
         };
         let messages = comm.all_gather(Message::new(&node, Buffer::new()))?;
         comm.close()?;
@@ -218,6 +266,7 @@ mod tests {
             ranks,
             host: name.into(),
             ports: [1, 2],
+            previous: None,
         };
         let nodes: Vec<Node> = nodes.iter().map(node).collect();
         let layouts = (0..nodes.len()).map(|index| assign_ranks(&nodes, index).unwrap());
