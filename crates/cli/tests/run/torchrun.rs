@@ -39,6 +39,10 @@ fn ranks_are_numbered_across_nodes() {
     assert_eq!(output.out, "1 127.0.0.1\n");
 }
 
+/// Waits until all ranks have started. Their launchers have then released the endpoint, which they share in these tests.
+const AWAITS_ALL: &str =
+    "touch rank$RANK; until test $(ls | grep -c rank) -ge $WORLD_SIZE; do sleep 0.05; done";
+
 /// Returns the flags of a node that meets the others at a new endpoint.
 fn c10d_flags(nodes: &str) -> String {
     format!("--nnodes {nodes} --rdzv-backend c10d --rdzv-endpoint {}", addresses(1)[0])
@@ -76,7 +80,7 @@ fn c10d_follows_node_ranks_and_the_local_address() {
 #[test]
 fn c10d_restarts_with_the_remaining_nodes() {
     let (dir, flags) = (TestDir::new(), c10d_flags("2:3") + " --rdzv-conf last_call_timeout=5");
-    let script = "echo $TORCHELASTIC_RESTART_COUNT $WORLD_SIZE; test $WORLD_SIZE = 2";
+    let script = &format!("{AWAITS_ALL}; echo $TORCHELASTIC_RESTART_COUNT $WORLD_SIZE; test $WORLD_SIZE = 2");
     let [lost, survivors @ ..] =
         [0, 1, 1].map(|restarts| start(&dir, &format!("{flags} --max-restarts {restarts}"), script));
     assert_eq!(lost.wait().assert_exit(1).out, "0 3\n");
@@ -90,7 +94,9 @@ fn c10d_does_not_restart_beside_a_job_that_has_tolerated_the_failure() {
     let dir = TestDir::new();
     let flags = c10d_flags("1:2")
         + " --rdzv-conf last_call_timeout=5,join_timeout=1 -n 1 --min-workers 1 --max-restarts 1";
-    let script = "echo started; test $RANK = 0 || exit 9; until test -e done; do sleep 0.05; done";
+    let script = &format!(
+        "{AWAITS_ALL}; echo started; test $RANK = 0 || exit 9; until test -e done; do sleep 0.05; done"
+    );
     let [running, failed] = [0, 1].map(|node| start(&dir, &format!("{flags} --node-rank {node}"), script));
     let failed = failed.wait().assert_exit(9);
     assert_eq!(failed.out, "started\n");
@@ -146,6 +152,16 @@ fn output_goes_to_log_files_and_to_the_console() {
     let files = ["0/stdout.log", "1/stdout.log", "1/stderr.log", "2/stderr.log", "3/stdout.log"];
     assert_eq!(files.map(read), ["out0\n", "out1\n", "", "err2", ""]);
     assert_eq!(run("-n 1 --log-dir /dev/null -r 3", PRINTS).assert_exit(0).out, "out0\n");
+}
+
+#[test]
+fn the_launcher_names_a_last_rank_whose_error_is_not_on_the_console() {
+    assert_contains(&run("-n 1", "kill -KILL $$").assert_exit(137).err, "rank 0 exited (signal: 9");
+    assert_contains(
+        &run("-n 1 --local-ranks-filter 1", "exit 9").assert_exit(9).err,
+        "rank 0 exited (exit status: 9",
+    );
+    assert_eq!(run("-n 1", "echo error >&2; exit 9").assert_exit(9).err, "error\n");
 }
 
 #[test]

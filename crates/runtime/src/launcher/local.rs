@@ -256,12 +256,14 @@ impl LocalLauncher {
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or it finished without this rank.
                 } else if was_last_leader || others.len() + successes + remote_ranks < attempt.min_ranks {
-                    if !is_stopping {
-                        log(if others.is_empty() {
-                            "the job has failed"
-                        } else {
-                            "stopping the other ranks"
-                        });
+                    // If the last process has printed its own error, that should remain the last line.
+                    let is_explained = status.code().is_some()
+                        && remote_ranks == 0
+                        && self.logs.shows_errors(rank - first_rank);
+                    if !is_stopping && !others.is_empty() {
+                        log("stopping the other ranks");
+                    } else if !is_stopping && !is_explained {
+                        log("the job has failed");
                     }
                     (failure, is_over) = (Some(exit_code(status)), true);
                     if self.uses_backend && !is_stopping {
@@ -280,7 +282,7 @@ impl LocalLauncher {
                     log("starting a replacement");
                 } else if others.is_empty() && succeeded_at.is_none() {
                     failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
-                    if !is_stopping {
+                    if !is_stopping && remote_ranks > 0 {
                         log("no rank is left on this machine");
                     }
                 } else if !is_stopping {

@@ -84,6 +84,13 @@ impl LogOptions {
         self.console_ranks.is_empty() || self.console_ranks.contains(&local_rank)
     }
 
+    /// Returns whether the standard error of `local_rank` reaches the console.
+    pub(super) fn shows_errors(&self, local_rank: usize) -> bool {
+        let is_redirected =
+            self.has_file(local_rank, Stream::Stderr) && !self.tee.contains(local_rank, Stream::Stderr);
+        self.is_on_console(local_rank) && !is_redirected
+    }
+
     /// Returns a new path for the logs of a job.
     pub(super) fn job_directory(&self, run_id: &str) -> PathBuf {
         let name = format!("{}_{:08x}", run_id.replace('/', "_"), nonce() as u32);
