@@ -3,7 +3,7 @@
 use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_contains};
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
 fn start(dir: &TestDir, flags: &str, script: &str) -> RunningProcess {
@@ -39,7 +39,7 @@ fn ranks_are_numbered_across_nodes() {
     assert_eq!(output.out, "1 127.0.0.1\n");
 }
 
-/// Waits until all ranks have started. Their launchers have then released the endpoint, which they share in these tests.
+/// Waits until all ranks have started.
 const AWAITS_ALL: &str =
     "touch rank$RANK; until test $(ls | grep -c rank) -ge $WORLD_SIZE; do sleep 0.05; done";
 
@@ -89,21 +89,60 @@ fn c10d_restarts_with_the_remaining_nodes() {
     }
 }
 
+/// Starts two nodes, and returns that of rank 0, which runs until the file `done` exists, and that of rank 1, which fails.
+/// Node `host` hosts the rendezvous.
+fn start_with_tolerated_failure(dir: &TestDir, host: usize, join_timeout: u32) -> [RunningProcess; 2] {
+    let flags = c10d_flags("1:2");
+    let endpoint = flags.rsplit(' ').next().unwrap();
+    let script = &format!("{AWAITS_ALL}; echo started; test $RANK = 0 || exit 9; {AWAITS_DONE}");
+    let options =
+        format!("last_call_timeout=3,join_timeout={join_timeout} -n 1 --min-workers 1 --max-restarts 1");
+    let start = |node| start(dir, &format!("{flags} --rdzv-conf {options} --node-rank {node}"), script);
+    let first = start(host);
+    while TcpStream::connect(endpoint).is_err() {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    let mut nodes = [first, start(1 - host)];
+    nodes.rotate_left(host);
+    nodes
+}
+
+const AWAITS_DONE: &str = "until test -e done; do sleep 0.05; done";
+
 #[test]
 fn c10d_does_not_restart_beside_a_job_that_has_tolerated_the_failure() {
+    for (host, reason) in [(0, "has already started"), (1, "may still be running")] {
+        let dir = TestDir::new();
+        let [running, failed] = start_with_tolerated_failure(&dir, host, 1);
+        let failed = failed.wait().assert_exit(9);
+        assert_eq!(failed.out, "started\n");
+        assert_contains(&failed.err, "rank 1 exited (exit status: 9)");
+        assert_contains(&failed.err, reason);
+        dir.write("done", "");
+        running.wait().assert_exit(0);
+    }
+}
+
+#[test]
+fn c10d_stops_waiting_for_a_restart_when_the_job_succeeds() {
     let dir = TestDir::new();
-    let flags = c10d_flags("1:2")
-        + " --rdzv-conf last_call_timeout=5,join_timeout=1 -n 1 --min-workers 1 --max-restarts 1";
-    let script = &format!(
-        "{AWAITS_ALL}; echo started; test $RANK = 0 || exit 9; until test -e done; do sleep 0.05; done"
-    );
-    let [running, failed] = [0, 1].map(|node| start(&dir, &format!("{flags} --node-rank {node}"), script));
-    let failed = failed.wait().assert_exit(9);
-    assert_eq!(failed.out, "started\n");
-    assert_contains(&failed.err, "rank 1 exited (exit status: 9)");
-    assert_contains(&failed.err, "may still be running");
+    let [running, mut failed] = start_with_tolerated_failure(&dir, 0, 3600);
+    failed.wait_for_stderr("restarts)\ndunlin: waiting for the other nodes");
     dir.write("done", "");
     running.wait().assert_exit(0);
+    assert_contains(&failed.wait().assert_exit(9).err, "the job has finished on the other nodes");
+}
+
+#[test]
+fn c10d_starts_a_second_job_only_after_the_first() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0 -n 1");
+    let mut first = start(&dir, &flags, &format!("echo started >&2; {AWAITS_DONE}"));
+    first.wait_for_stderr("started");
+    let mut second = start(&dir, &flags, "ls done");
+    second.wait_for_stderr("waiting for the other nodes");
+    dir.write("done", "");
+    first.wait().assert_exit(0);
+    assert_eq!(second.wait().assert_exit(0).out, "done\n");
 }
 
 #[test]

@@ -234,6 +234,15 @@ impl Hosts {
         state.listener = None;
     }
 
+    /// Takes over the leader's port from the `previous` cluster at the same address, without its members, so that no
+    /// other process can bind it in between. Drop the previous communicator first.
+    #[must_use]
+    pub fn with_port_of(self, previous: &Hosts) -> Hosts {
+        let listener = previous.state().lock().listener.take();
+        self.state().lock().listener = listener;
+        self
+    }
+
     /// Returns the election, if the cluster has one.
     pub fn election(&self) -> Option<Arc<dyn Election>> {
         let resolver = self.chair.clone()?;
@@ -337,17 +346,23 @@ impl Hosts {
             outcome => outcome,
         };
         if outcome.is_ok() {
-            let connections = self.state().lock().take_connections();
-            for mut stream in connections {
-                let _ = reply_to_hello(
-                    &mut stream,
-                    &Err(RUN_FINISHED.into()),
-                    &Arc::default(),
-                    Duration::from_millis(100),
-                );
-            }
+            self.dismiss_pending();
         }
         outcome
+    }
+
+    /// Tells the workers that wait to join that the run has finished. Their [`Hosts::open`] returns [`Error::Failed`]
+    /// with the status 0. This has an effect only on rank 0.
+    pub fn dismiss_pending(&self) {
+        let connections = self.state().lock().take_connections();
+        for mut stream in connections {
+            let _ = reply_to_hello(
+                &mut stream,
+                &Err(RUN_FINISHED.into()),
+                &Arc::default(),
+                Duration::from_millis(100),
+            );
+        }
     }
 
     /// Determines the identity of this process and opens its listener.

@@ -181,24 +181,29 @@ impl LocalLauncher {
             _ => "none".into(),
         });
         let (log_directory, mut restarts) = (self.logs.job_directory(&run_id), 0);
-        let (mut previous, mut code) = (None, 0);
+        let (mut previous, mut endpoint, mut code) = (None, None, 0);
         loop {
-            let layout =
-                match self.find_layout(previous, || requests.take_termination() || requests.is_stopping()) {
-                    Err(error @ Error::Comm(_)) if previous.is_some() => {
-                        log_line(&format!("dunlin: cannot restart: {error}"));
-                        return Ok(code);
-                    }
-                    layout => layout?,
-                };
-            let (nodes, min_ranks) = (layout.nodes, self.min_ranks_of(layout.world_size)?);
+            let should_stop = || requests.take_termination() || requests.is_stopping();
+            let layout;
+            (layout, endpoint) = match self.find_layout(previous, endpoint, should_stop) {
+                Err(error @ Error::Comm(_)) if previous.is_some() => {
+                    log_line(&format!("dunlin: cannot restart: {error}"));
+                    return Ok(code);
+                }
+                found => found?,
+            };
+            let (number, nodes) = (layout.attempt, layout.nodes);
+            let min_ranks = self.min_ranks_of(layout.world_size)?;
             let directory = log_directory.join(format!("attempt_{restarts}"));
             let logs = Logs::create(&self.logs, &directory, self.ranks, self.role_name())?;
             let attempt = Attempt { run_id: &run_id, restarts, layout, min_ranks, logs };
             let is_over;
             (code, is_over) = self.supervise(&attempt, &mut requests)?;
             drop(attempt); // This prints the remaining output.
-            previous = Some(PreviousAttempt { nodes, is_over });
+            previous = Some(PreviousAttempt { number, nodes, is_over });
+            if let Some(endpoint) = endpoint.take_if(|_| code == 0) {
+                endpoint.report_success();
+            }
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }

@@ -159,7 +159,8 @@ pub(crate) fn receive_welcome(
         if deadline.has_passed() {
             let seconds = deadline.seconds();
             return Err(Error::Launch(format!(
-                "rank 0 did not start the run within {seconds} s; it is still waiting for other ranks"
+                "rank 0 did not admit this process within {seconds} s; it is waiting for other ranks, or its run has \
+                 already started"
             )));
         }
         check(has_slot == Some(false))?;

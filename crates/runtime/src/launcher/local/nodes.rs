@@ -6,7 +6,7 @@ use crate::console::log_line;
 use crate::launcher::process::find_ports;
 use crate::timeouts::Timeouts;
 use dunlin::comm::time::{Clock, sleep};
-use dunlin::comm::{self, Buffer, Hosts, Message};
+use dunlin::comm::{self, Buffer, Comm, Hosts, Message};
 use dunlin::{Error, Result};
 use dunlin_os::process::host_name;
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,8 @@ impl NodeRendezvous {
 /// The position of this node in one attempt.
 #[derive(Debug, PartialEq)]
 pub(super) struct Layout {
+    /// The number of earlier attempts of the job, including those that this node has missed.
+    pub(super) attempt: u32,
     pub(super) node_rank: usize,
     pub(super) nodes: usize,
     /// The global rank of local rank 0.
@@ -57,9 +59,31 @@ pub(super) struct Layout {
 /// What a launcher knows about its attempt that has failed.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct PreviousAttempt {
+    /// The value of [`Layout::attempt`].
+    pub(super) number: u32,
     pub(super) nodes: usize,
     /// Whether the failure has ended the job. Otherwise the ranks of other nodes may have tolerated it.
     pub(super) is_over: bool,
+}
+
+/// The endpoint of the rendezvous, which its host keeps during an attempt so that no second job starts there. It is a
+/// cluster of one, in which the launchers that arrive are pending workers.
+pub(super) struct HeldEndpoint {
+    hosts: Hosts,
+    comm: Comm,
+}
+
+impl HeldEndpoint {
+    /// Tells the launchers that wait for a restart that the job has succeeded.
+    pub(super) fn report_success(self) {
+        self.release().dismiss_pending();
+    }
+
+    /// Stops accepting launchers, and returns the cluster that has the port.
+    fn release(self) -> Hosts {
+        drop(self.comm);
+        self.hosts
+    }
 }
 
 /// What a launcher tells the others in a rendezvous.
@@ -76,20 +100,24 @@ struct Node {
 }
 
 impl LocalLauncher {
-    /// Returns the layout of the next attempt.
+    /// Returns the layout of the next attempt, and the endpoint if this launcher has hosted a rendezvous. `held` is the
+    /// endpoint of the `previous` attempt.
     ///
     /// # Errors
     /// Returns [`Error::Interrupted`] if `should_stop` ends a rendezvous, or the error of that rendezvous.
     pub(super) fn find_layout(
         &self,
         previous: Option<PreviousAttempt>,
+        held: Option<HeldEndpoint>,
         mut should_stop: impl FnMut() -> bool,
-    ) -> Result<Layout> {
+    ) -> Result<(Layout, Option<HeldEndpoint>)> {
         // The second port is higher, because the workers of `dunlin.join` listen above it.
         let ports: [u16; 2] = find_ports()?;
-        let Some(rendezvous) = self.rendezvous.clone() else { return Ok(self.static_layout(ports)) };
+        let Some(rendezvous) = self.rendezvous.clone() else {
+            return Ok((self.static_layout(ports, previous), None));
+        };
         let (launcher, (sender, receiver)) = (self.clone(), channel());
-        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports, previous)));
+        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports, previous, held)));
         std::thread::Builder::new().spawn(meet).map_err(Error::io("cannot start the rendezvous"))?;
         let (clock, mut log_after) = (Clock::start(), Some(Timeouts::from_env()?.rendezvous_log_delay));
         loop {
@@ -114,9 +142,10 @@ impl LocalLauncher {
         format!("{}:{}", self.master_host(), self.master_port.unwrap_or_default())
     }
 
-    fn static_layout(&self, ports: [u16; 2]) -> Layout {
+    fn static_layout(&self, ports: [u16; 2], previous: Option<PreviousAttempt>) -> Layout {
         let (node_rank, master_port) = (self.node_rank.unwrap_or(0), self.master_port.unwrap_or(ports[0]));
         Layout {
+            attempt: next_attempt(previous),
             node_rank,
             nodes: self.nodes,
             first_rank: node_rank * self.ranks,
@@ -133,32 +162,41 @@ impl LocalLauncher {
         rendezvous: &NodeRendezvous,
         ports: [u16; 2],
         previous: Option<PreviousAttempt>,
-    ) -> Result<Layout> {
+        held: Option<HeldEndpoint>,
+    ) -> Result<(Layout, Option<HeldEndpoint>)> {
+        let &NodeRendezvous { min_nodes, join_timeout, last_call_timeout, .. } = rendezvous;
         let (clock, endpoint) = (Clock::start(), self.endpoint());
-        let mut layout = loop {
-            let obstacle = match self.exchange(rendezvous, ports, previous) {
+        let remaining = || join_timeout.saturating_sub(Duration::from_secs(clock.now().seconds() as u64));
+        let last_call = if min_nodes < self.nodes { last_call_timeout } else { Duration::ZERO };
+        let mut last_hosts = held.map(HeldEndpoint::release);
+        let (mut layout, is_host) = loop {
+            let hosts = self.cluster(min_nodes, remaining() + last_call, last_call, last_hosts.take());
+            let obstacle = match self.exchange(last_hosts.insert(hosts), rendezvous, ports, previous) {
                 Ok((nodes, own_index)) => {
                     let layout = assign_ranks(&nodes, own_index)?;
                     match self.find_obstacle(&nodes, layout.world_size) {
                         Some(obstacle) => obstacle,
-                        None => break layout,
+                        None => break (layout, own_index == 0),
                     }
                 }
                 // A node has failed, or the others have started without this one.
                 Err(error @ comm::Error::Lost(_)) => error.to_string(),
+                Err(comm::Error::Failed { status: 0, .. }) if previous.is_some() => {
+                    return Err(comm::Error::Launch("the job has finished on the other nodes".into()).into());
+                }
+                // This launcher may belong to the next job of a script.
+                Err(comm::Error::Failed { status: 0, .. }) => "a job has finished without this node".into(),
                 Err(comm::Error::Launch(reason)) => {
                     let text = format!("{reason} (in the rendezvous at {endpoint}, each node is one rank)");
                     return Err(comm::Error::Launch(text).into());
                 }
                 Err(error) => return Err(error.into()),
             };
-            if clock.now().seconds() >= rendezvous.join_timeout.as_secs_f64() {
-                return Err(comm::Error::Launch(format!(
-                    "the rendezvous at {endpoint} timed out: {obstacle}"
-                ))
-                .into());
-            }
             sleep(RETRY_DELAY);
+            if remaining().is_zero() {
+                let text = format!("the rendezvous at {endpoint} timed out: {obstacle}");
+                return Err(comm::Error::Launch(text).into());
+            }
         };
         layout.dunlin_port = layout.dunlin_port.filter(|_| std::env::var_os("DUNLIN_PORT").is_none());
         let Layout { node_rank, nodes, world_size, .. } = layout;
@@ -166,15 +204,16 @@ impl LocalLauncher {
             "dunlin: this is node {node_rank} of {nodes}, with {} of {world_size} ranks",
             self.ranks
         ));
-        Ok(layout)
+        if !is_host {
+            return Ok((layout, None));
+        }
+        let hosts = self.cluster(1, join_timeout, Duration::ZERO, last_hosts);
+        Ok((layout, Some(HeldEndpoint { comm: hosts.open()?, hosts })))
     }
 
     /// Returns the reason why `nodes`, which have `world_size` ranks, must wait for more.
     fn find_obstacle(&self, nodes: &[Node], world_size: usize) -> Option<String> {
-        let previous: Vec<PreviousAttempt> = nodes.iter().filter_map(|node| node.previous).collect();
-        let may_be_running = previous.iter().all(|attempt| !attempt.is_over)
-            && previous.iter().any(|attempt| attempt.nodes > previous.len());
-        if may_be_running {
+        if may_be_running(nodes) {
             return Some(
                 "the job may still be running on other nodes, which a restart would duplicate".into(),
             );
@@ -184,24 +223,35 @@ impl LocalLauncher {
         Some(format!("the nodes have {world_size} ranks, but --min-workers is {min_ranks}"))
     }
 
-    /// Returns all nodes, and the index of this one. The launcher that can listen at the endpoint comes first.
-    fn exchange(
+    /// Returns a cluster of launchers at the endpoint. It takes over the port if the `previous` one has it.
+    fn cluster(
         &self,
-        rendezvous: &NodeRendezvous,
-        ports: [u16; 2],
-        previous: Option<PreviousAttempt>,
-    ) -> comm::Result<(Vec<Node>, usize)> {
-        let &NodeRendezvous { min_nodes, join_timeout, last_call_timeout, .. } = rendezvous;
+        min_nodes: usize,
+        timeout: Duration,
+        last_call: Duration,
+        previous: Option<Hosts>,
+    ) -> Hosts {
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let hosts = Hosts {
             least: Some(min_nodes),
-            patience: if min_nodes < self.nodes { join_timeout + last_call_timeout } else { join_timeout },
-            return_within: last_call_timeout,
+            patience: timeout,
+            return_within: last_call,
             insecure: token.is_empty(), // A plain `torch.distributed` job has no secret, and its own ports are open.
             token,
             knocked: Some(|| {}), // A surplus node waits instead of being rejected.
             ..Hosts::dynamic(self.endpoint(), self.nodes)
         };
+        previous.iter().fold(hosts, Hosts::with_port_of)
+    }
+
+    /// Returns all nodes of `hosts`, and the index of this one. The launcher that listens at the endpoint comes first.
+    fn exchange(
+        &self,
+        hosts: &Hosts,
+        rendezvous: &NodeRendezvous,
+        ports: [u16; 2],
+        previous: Option<PreviousAttempt>,
+    ) -> comm::Result<(Vec<Node>, usize)> {
         let mut comm = hosts.open()?;
         let own_index = comm.rank();
         let address =
@@ -220,6 +270,19 @@ impl LocalLauncher {
         comm.close()?;
         Ok((messages.iter().map(Message::head).collect::<comm::Result<_>>()?, own_index))
     }
+}
+
+/// Returns the number of the attempt after all `previous` ones.
+fn next_attempt(previous: impl IntoIterator<Item = PreviousAttempt>) -> u32 {
+    previous.into_iter().map(|attempt| attempt.number.saturating_add(1)).max().unwrap_or(0)
+}
+
+/// Returns whether the latest attempt of any of `nodes` may continue on other nodes.
+fn may_be_running(nodes: &[Node]) -> bool {
+    let attempts = || nodes.iter().filter_map(|node| node.previous);
+    let latest = attempts().map(|attempt| attempt.number).max();
+    let reports: Vec<_> = attempts().filter(|attempt| Some(attempt.number) == latest).collect();
+    reports.iter().all(|report| !report.is_over) && reports.iter().any(|report| report.nodes > reports.len())
 }
 
 /// Returns the layout of `nodes[own_index]`. The first of the `nodes` has hosted the rendezvous.
@@ -243,6 +306,7 @@ fn assign_ranks(nodes: &[Node], own_index: usize) -> Result<Layout> {
     let earlier: Vec<usize> = (0..nodes.len()).filter(|index| key(*index) < key(own_index)).collect();
     let master = &nodes[earlier.iter().copied().min_by_key(|index| key(*index)).unwrap_or(own_index)];
     Ok(Layout {
+        attempt: next_attempt(nodes.iter().filter_map(|node| node.previous)),
         node_rank: earlier.len(),
         nodes: nodes.len(),
         first_rank: earlier.iter().map(|index| nodes[*index].ranks).sum(),
@@ -257,17 +321,13 @@ fn assign_ranks(nodes: &[Node], own_index: usize) -> Result<Layout> {
 mod tests {
     use super::*;
 
+    fn node(&(name, ranks, requested_rank): &(&str, usize, Option<usize>)) -> Node {
+        let (name, host) = (name.into(), name.into());
+        Node { run_id: None, requested_rank, name, ranks, host, ports: [1, 2], previous: None }
+    }
+
     /// Returns the node rank, the first rank and the master of nodes with these names, ranks and requested node ranks.
     fn positions(nodes: &[(&str, usize, Option<usize>)]) -> Vec<(usize, usize, String)> {
-        let node = |&(name, ranks, requested_rank): &(&str, _, _)| Node {
-            run_id: None,
-            requested_rank,
-            name: name.into(),
-            ranks,
-            host: name.into(),
-            ports: [1, 2],
-            previous: None,
-        };
         let nodes: Vec<Node> = nodes.iter().map(node).collect();
         let layouts = (0..nodes.len()).map(|index| assign_ranks(&nodes, index).unwrap());
         layouts.map(|layout| (layout.node_rank, layout.first_rank, layout.master_addr)).collect()
@@ -277,6 +337,20 @@ mod tests {
     fn the_host_of_the_rendezvous_comes_first_and_the_others_follow_by_name() {
         let found = positions(&[("m", 2, None), ("z", 1, None), ("a", 4, None)]);
         assert_eq!(found, [(0, 0, "m".into()), (2, 6, "m".into()), (1, 2, "m".into())]);
+    }
+
+    #[test]
+    fn only_the_nodes_of_the_latest_attempt_can_show_that_it_has_ended() {
+        let after = |number, is_over| Node {
+            previous: Some(PreviousAttempt { number, nodes: 2, is_over }),
+            ..node(&("a", 1, None))
+        };
+        let missed_one = [after(1, false), after(0, true)];
+        assert!(may_be_running(&missed_one));
+        assert_eq!(assign_ranks(&missed_one, 1).unwrap().attempt, 2);
+        assert!(may_be_running(&[after(1, false), after(0, false)]));
+        assert!(!may_be_running(&[after(1, true), after(0, false)]));
+        assert!(!may_be_running(&[after(1, false), after(1, false)]));
     }
 
     #[test]
