@@ -2,6 +2,7 @@
 //! launcher that sets `RANK` and `WORLD_SIZE`, such as torchrun and `dunlin run -n`.
 
 pub use dunlin_os::process::host_name;
+use std::net::Ipv6Addr;
 
 /// A result whose error describes the invalid variable and the expected value.
 type Result<T> = std::result::Result<T, String>;
@@ -88,7 +89,16 @@ const PORTS_PER_STEP: u64 = 101;
 /// # Errors
 /// Returns a message that names the missing or invalid variable.
 pub fn from_env() -> Result<Option<LauncherEnv>> {
-    detect_launcher(&|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
+    detect_launcher(&variable)
+}
+
+/// Returns the `host:port` of rank 0 if a launcher reports ranks on several hosts.
+pub fn multi_host_leader() -> Option<String> {
+    find_multi_host_leader(&variable)
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
 /// Returns the Slurm step, as `JOB.STEP`, that started this process as `rank` of `ranks`. Returns `None` if
@@ -99,9 +109,26 @@ pub(crate) fn slurm_step(rank: usize, ranks: usize) -> Option<String> {
     Some(format!("{}.{}", job?, step?))
 }
 
+impl Launcher {
+    fn find(lookup: EnvLookup) -> Option<&'static Launcher> {
+        LAUNCHERS.iter().find(|launcher| lookup(launcher.rank).is_some() && lookup(launcher.ranks).is_some())
+    }
+
+    /// Returns whether all ranks are on this host, or `None` if the launcher does not say.
+    fn is_one_host(&self, lookup: EnvLookup) -> Result<Option<bool>> {
+        let total =
+            if self.total_count.is_empty() { Some(1) } else { parse_variable(lookup, self.total_count)? };
+        Ok(parse_variable(lookup, self.local_count)?.map(|local| Some(local) == total))
+    }
+}
+
+fn find_multi_host_leader(lookup: EnvLookup) -> Option<String> {
+    let is_one_host = Launcher::find(lookup)?.is_one_host(lookup).ok()??;
+    Some(detect_launcher(lookup).ok()?.filter(|_| !is_one_host)?.address)
+}
+
 fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
-    let is_set = |launcher: &&Launcher| lookup(launcher.rank).is_some() && lookup(launcher.ranks).is_some();
-    let Some(launcher) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };
+    let Some(launcher) = Launcher::find(lookup) else { return Ok(None) };
     let launcher_name = launcher.name;
     let rank = parse_variable(lookup, launcher.rank)?.unwrap_or(0);
     let ranks = parse_variable(lookup, launcher.ranks)?.unwrap_or(1);
@@ -109,11 +136,10 @@ fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
         let name = launcher.rank;
         return Err(format!("invalid {name}={rank}: expected a zero-based rank below {ranks}"));
     }
-    let (local, total) = (launcher.local_count, launcher.total_count);
-    let total = if total.is_empty() { Some(1) } else { parse_variable(lookup, total)? };
-    let is_one_host = ranks == 1 || parse_variable(lookup, local)?.is_some_and(|local| Some(local) == total);
+    let is_one_host = ranks == 1 || launcher.is_one_host(lookup)? == Some(true);
     let nodes = ["SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"].iter().find_map(|name| lookup(name));
     let host = match (lookup("MASTER_ADDR"), nodes) {
+        (Some(host), _) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]"),
         (Some(host), _) => host,
         (None, _) if is_one_host => "127.0.0.1".into(),
         (None, Some(nodes)) if launcher_name == "Slurm" => first_host(&nodes),
@@ -174,12 +200,30 @@ fn fnv1a(name: &str) -> u64 {
 mod tests {
     use super::*;
 
+    fn lookup_in(text: &str) -> impl Fn(&str) -> Option<String> {
+        move |name| {
+            text.split_whitespace().find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.into()))
+        }
+    }
+
     fn parse_env(text: &str) -> Result<Option<LauncherEnv>> {
-        let pairs: Vec<(&str, &str)> =
-            text.split_whitespace().filter_map(|pair| pair.split_once('=')).collect();
-        detect_launcher(&|name| {
-            pairs.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string())
-        })
+        detect_launcher(&lookup_in(text))
+    }
+
+    #[test]
+    fn the_leader_is_remote_only_if_a_launcher_reports_several_hosts() {
+        let slurm = "SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=2 SLURM_STEP_NODELIST=n[07-08]";
+        for (text, leader) in [
+            ("RANK=1 WORLD_SIZE=4 LOCAL_WORLD_SIZE=2 MASTER_ADDR=fd00::1", Some("[fd00::1]:7")),
+            ("RANK=1 WORLD_SIZE=4 LOCAL_WORLD_SIZE=4 MASTER_ADDR=a", None),
+            ("RANK=1 WORLD_SIZE=4 MASTER_ADDR=a", None),
+            (&format!("{slurm} SLURM_STEP_NUM_NODES=2"), Some("n07:7")),
+            (&format!("{slurm} SLURM_STEP_NUM_NODES=1"), None),
+            ("PMI_RANK=0 PMI_SIZE=4 MPI_LOCALNRANKS=1 MASTER_ADDR=a", Some("a:7")),
+        ] {
+            let variables = format!("{text} MASTER_PORT=7");
+            assert_eq!(find_multi_host_leader(&lookup_in(&variables)).as_deref(), leader, "{text}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Finds the address at which the other machines of a run can reach this one.
 
 use dunlin::comm::Hosts;
+use dunlin::comm::rendezvous::environment;
 use dunlin::comm::rendezvous::hosts::is_loopback_literal;
 use dunlin::{Error, Result};
 use dunlin_store::bucket::Provider;
@@ -52,7 +53,11 @@ pub(super) fn routing_to<'a>(servers: impl IntoIterator<Item = &'a str>, port: u
 /// server, so the address is the one that routes to rank 0 if a launcher has ranks on several hosts, and else loopback.
 pub(super) fn routing_to_store(url: &str, port: u16) -> Option<String> {
     let variables: &[&str] = match Provider::of(url) {
-        None => return routing_to_rank_0(port).or_else(|| Some(format!("127.0.0.1:{port}"))),
+        None => {
+            let route =
+                environment::multi_host_leader().and_then(|leader| routing_to([leader.as_str()], port));
+            return route.or_else(|| Some(format!("127.0.0.1:{port}")));
+        }
         Some(Provider::S3) => &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"],
         Some(Provider::Gcs) => &["GOOGLE_BASE_URL"],
         Some(_) => &["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"],
@@ -61,12 +66,4 @@ pub(super) fn routing_to_store(url: &str, port: u16) -> Option<String> {
         Some(endpoint) => routing_to([endpoint.trim()], port),
         None => routing_to(UNASSIGNED_HOSTS, port),
     }
-}
-
-fn routing_to_rank_0(port: u16) -> Option<String> {
-    let [master, ranks, local_ranks] =
-        ["MASTER_ADDR", "WORLD_SIZE", "LOCAL_WORLD_SIZE"].map(|name| std::env::var(name).ok());
-    let master = master.filter(|_| local_ranks.is_some() && local_ranks != ranks)?;
-    let master = if master.parse::<Ipv6Addr>().is_ok() { format!("[{master}]") } else { master };
-    routing_to([master.as_str()], port)
 }
