@@ -361,22 +361,23 @@ class LocalSgd:
 
     def _differing(self, checksums: dict[str, int]) -> list[str]:
         """Return the names whose checksums differ between the ranks that have them."""
-        headers = self._job.run("the comparison of the replicas", list, checksums=checksums)
-        others = [header["checksums"] for header in headers]  # Another rank may have freed a model.
-        return [name for name, value in checksums.items() if any(each.get(name, value) != value for each in others)]
+        return self._compare(checksums, [])[0]
 
-    def _overwritten_on_all_ranks(self, names: list[str]) -> list[str]:
-        """Return those of `names` that no rank has left at the average. One rank alone may have loaded a checkpoint."""
-        own = [name for name in self._weights.overwritten() if name in names] if names else []
-        headers = self._job.run("the comparison with the average", list, overwritten=own)
-        return [name for name in own if all(name in header["overwritten"] for header in headers)]
+    def _compare(self, checksums: dict[str, int], overwritten: list[str]) -> tuple[list[str], list[str]]:
+        """Return the result of `_differing`, and those of its names that all ranks have `overwritten`."""
+        headers = self._job.run("the comparison of the replicas", list, checksums=checksums, overwritten=overwritten)
+        others = [header["checksums"] for header in headers]  # Another rank may have freed a model.
+        names = [name for name, value in checksums.items() if any(each.get(name, value) != value for each in others)]
+        return names, [name for name in names if all(name in header["overwritten"] for header in headers)]
 
     def _warn_about_differences(self) -> None:
         group, parameters = self._job.group, self._replica.parameters()
         # A parameter that never trained and was identical at the last average cannot give a warning, so it is not read.
         frozen = self._differing(self._frozen_checksums)
         suspects = {*frozen, *(slot.name for slot in self._strategy.trained_values())}
-        current = self._differing({name: checksum(tensor) for name, tensor in parameters.items() if name in suspects})
+        checksums = {name: checksum(tensor) for name, tensor in parameters.items() if name in suspects}
+        # A parameter that only some ranks have overwritten gives no warning, because one may have loaded a checkpoint.
+        current, overwritten = self._compare(checksums, self._weights.overwritten())
         set_aside = self._differing(
             {
                 f"{name} of DistributedDataParallel model {number}": checksum(parameter)
@@ -386,7 +387,6 @@ class LocalSgd:
             }
         )
         frozen = [name for name in frozen if name in current]
-        overwritten = self._overwritten_on_all_ranks(current)
         has_warned = self._warn_about_unaveraged(current)
         if not has_warned and group.rank == 0 and overwritten:
             group.warn_once(
