@@ -15,7 +15,7 @@ mod seen_items;
 mod validation;
 
 pub(crate) use limits::LimitArgs;
-pub(crate) use ranks::{RankArgs, log_on_rank_0};
+pub(crate) use ranks::{RankArgs, log_notes_on_rank_0, log_on_rank_0};
 pub(crate) use remote::RemoteArgs;
 pub(crate) use seen_items::SeenItemsArgs;
 

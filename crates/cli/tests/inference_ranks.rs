@@ -119,14 +119,14 @@ fn hosts_may_hold_different_parts() {
     assert_contains(&output.err, "data has no files on rank 1");
     assert!(output.out == write(2, 1).run_line(line).assert_exit(0).out);
     hosts[1].write("data/part-0.csv", table(1..20_001));
-    assert_all_fail(&ranks, "data/part-0.csv differs between hosts");
+    assert_all_fail(&ranks, "data/part-0.csv differs from that of another host");
 }
 
 #[test]
 fn ranks_with_different_work_are_rejected() {
     let (first, second) = (host(), host());
     let line = "predict run train.csv --missing drop";
-    assert_all_fail(&[(&first, line), (&second, &format!("{line} --labels"))], "differ in their arguments");
+    assert_all_fail(&[(&first, line), (&second, &format!("{line} --labels"))], "differ in their --labels");
     assert_all_fail(&[(&first, "predict run -"); 2], "standard input cannot be read");
     assert_all_fail(&[(&first, "recommend run --users -"); 2], "standard input cannot be read");
     for (host, seed) in [(&first, 1), (&second, 2)] {

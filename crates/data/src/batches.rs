@@ -56,10 +56,15 @@ impl Reader<'_> {
         self.read_blocks(inputs, files.map_or(0, FileSet::bytes), scratch, Group::single())
     }
 
-    /// Returns whether several ranks can read `files` with [`Reader::read_batches_part`].
-    pub fn can_split(self, files: &FileSet) -> bool {
-        matches!(self.find_corpus(&files.source), Ok(None))
-            && files.is_splittable(self.options, Group::single()).unwrap_or(false)
+    /// Returns whether several ranks can read `files` with [`Reader::read_batches_part`]. All ranks of `group` must call this.
+    ///
+    /// # Errors
+    /// Returns the errors of [`FileSet::is_splittable`].
+    pub fn can_split(self, files: &FileSet, group: Group) -> Result<bool> {
+        // The search can fail on a host without files. If it fails on all, the serial reader reports the error.
+        let found = self.find_corpus(&files.source).ok().map(|corpus| corpus.is_some());
+        let is_corpus = group.all_reduce(found, |found, other| *found = other.max(*found))?;
+        Ok(is_corpus == Some(false) && files.is_splittable(self.options, group)?)
     }
 
     /// Reads this rank's part of the blocks of [`Reader::read_batches`]. All ranks of `group` must call this, and only
@@ -88,18 +93,11 @@ impl Reader<'_> {
         group: Group,
     ) -> Result<Option<(Batches, Notes)>> {
         let Some(files) = FileSet::list(source, None, group)? else { return Ok(None) };
-        let is_corpus =
-            group.all_reduce(matches!(self.find_corpus(source), Ok(Some(_))), |any, next| *any |= next)?;
-        if is_corpus || !files.is_splittable(self.options, group)? {
+        if !self.can_split(&files, group)? {
             return Ok(None);
         }
-        let differing_copies =
-            group.concat(files.find_differing_copy(group)?.map(String::from).into_iter().collect())?;
-        if let Some(file) = differing_copies.first() {
-            return Err(Error::Data(format!(
-                "{file} differs between hosts; files with the same name must be identical, so give different parts \
-                 different names"
-            )));
+        if let Some(error) = files.find_differing_copy("data", group)? {
+            return Err(error);
         }
         if let Some(id_columns) = self.id_columns
             && files.is_columnar(group)?

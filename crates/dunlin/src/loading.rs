@@ -116,7 +116,11 @@ pub(crate) fn read_batches(
     threads: usize,
 ) -> Result<(Batches, Notes)> {
     let files = match reader.list_files(source) {
-        Some(files) if threads > 1 && is_worth_splitting([&files]) && reader.can_split(&files) => {
+        Some(files)
+            if threads > 1
+                && is_worth_splitting([&files])
+                && reader.can_split(&files, Group::single())? =>
+        {
             files.shared_by(threads)
         }
         files => return reader.read_listed_batches(source, files.as_ref(), scratch),

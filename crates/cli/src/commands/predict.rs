@@ -1,6 +1,6 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
-use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_on_rank_0};
+use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_notes_on_rank_0, log_on_rank_0};
 use dunlin::data::distributed::Group;
 use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
@@ -10,7 +10,7 @@ use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, Predicti
 use dunlin_report::quality::{ModelSummary, evaluation_tables};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::output_paths::stored_inputs;
-use dunlin_runtime::train::log_data_warnings;
+use std::fmt::Debug;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -68,8 +68,14 @@ pub(crate) struct Eval {
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
         let Predict { file, read_args, labels, table, json, id_columns, output, .. } = &self;
-        let options = (file, read_args, labels, table, json, id_columns, output);
-        self.ranks.run("predict", &options, std::slice::from_ref(file), |group| self.run_in(group))
+        let options: &[(&str, &dyn Debug)] = &[
+            ("input path", file),
+            ("options for reading data", read_args),
+            ("--labels, --table or --json", &(labels, table, json)),
+            ("--id-columns", id_columns),
+            ("--output", output),
+        ];
+        self.ranks.run("predict", options, std::slice::from_ref(file), |group| self.run_in(group))
     }
 
     fn run_in(&self, group: Group) -> Result<()> {
@@ -100,9 +106,7 @@ impl Predict {
             let reader = Reader::new(&options).for_prediction(&metadata, saved_model.schema());
             predictor.read_share(reader.with_id_columns(ids.as_ref()), &self.file, group)?
         };
-        if is_rank_0 {
-            log_data_warnings(&self.file, &notes);
-        }
+        log_notes_on_rank_0(group, &self.file, &notes);
         let rows = data.rows_by_rank(group)?.iter().sum();
         let ids =
             ids.filter(|_| is_rank_0).map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
@@ -131,7 +135,13 @@ impl Eval {
     pub(crate) fn run(self) -> Result<()> {
         let Eval { file, read_args, seen, json, report, .. } = &self;
         let inputs = [std::slice::from_ref(file), &seen.seen].concat();
-        self.ranks.run("eval", &(file, read_args, seen, json, report), &inputs, |group| self.run_in(group))
+        let options: &[(&str, &dyn Debug)] = &[
+            ("input path", file),
+            ("options for reading data", read_args),
+            ("--seen or --include-seen", seen),
+            ("--json or --report", &(json, report)),
+        ];
+        self.ranks.run("eval", options, &inputs, |group| self.run_in(group))
     }
 
     fn run_in(&self, group: Group) -> Result<()> {
@@ -157,9 +167,7 @@ impl Eval {
                 group,
             )?
         };
-        if is_rank_0 {
-            log_data_warnings(&self.file, &notes);
-        }
+        log_notes_on_rank_0(group, &self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor, group)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref(), group)?;
         let evaluation =

@@ -1,6 +1,6 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
-use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_on_rank_0};
+use crate::flags::{LimitArgs, RankArgs, ReadArgs, SeenItemsArgs, log_notes_on_rank_0, log_on_rank_0};
 use dunlin::data::distributed::Group;
 use dunlin::data::{LoadedData, ReadOptions, Reader, read_ids};
 use dunlin::model::SavedModel;
@@ -12,8 +12,8 @@ use dunlin_report::output;
 use dunlin_report::recommendations::{self, Queries};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::output_paths::stored_inputs;
-use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::PathBuf;
 
 /// The maximum number of unknown users to name in a warning.
@@ -65,12 +65,15 @@ pub(crate) struct Recommend {
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
         let Recommend { all, new, similar, n, json, output, seen, read_args, .. } = &self;
-        self.ranks.run(
-            "recommend",
-            &(all, new, similar, n, json, output, seen, read_args),
-            &self.inputs(),
-            |group| self.run_in(group),
-        )
+        let options: &[(&str, &dyn Debug)] = &[
+            ("--all, --new or --similar", &(all, new, similar)),
+            ("--n", n),
+            ("--json", json),
+            ("--output", output),
+            ("--seen or --include-seen", seen),
+            ("options for reading data", read_args),
+        ];
+        self.ranks.run("recommend", options, &self.inputs(), |group| self.run_in(group))
     }
 
     fn run_in(&self, group: Group) -> Result<()> {
@@ -181,9 +184,7 @@ impl Recommend {
             Reader::new(&options).with_schema(saved_model.schema()).read(file)?;
         let (by_user, unknown_items) = ratings_by_user(saved_model, &data, options.deeds);
         notes.unknown_columns += unknown_items;
-        if group.rank() == 0 {
-            log_data_warnings(file, &notes);
-        }
+        log_notes_on_rank_0(group, file, &notes);
         Ok(by_user)
     }
 }

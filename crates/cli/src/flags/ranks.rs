@@ -1,11 +1,13 @@
 //! The options with which `predict`, `eval` and `recommend` run on several machines.
 
 use super::validation::read_token;
+use dunlin::data::Notes;
 use dunlin::data::distributed::Group;
 use dunlin::model::check_same;
 use dunlin::{Error, Result};
 use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec};
 use dunlin_runtime::console::log_line;
+use dunlin_runtime::train::log_data_warnings;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,12 +38,12 @@ pub(crate) struct RankArgs {
 }
 
 impl RankArgs {
-    /// Runs `body`, which is the command `name`, in the group of all ranks. They must have equal `options`, and
+    /// Runs `body`, which is the command `name`, in the group of all ranks. They must have equal values of the named `options`, and
     /// cannot share standard input as one of the `inputs`.
     pub(crate) fn run(
         &self,
         name: &str,
-        options: &dyn Debug,
+        options: &[(&str, &dyn Debug)],
         inputs: &[String],
         body: impl FnOnce(Group) -> Result<()>,
     ) -> Result<()> {
@@ -66,7 +68,7 @@ impl RankArgs {
         settings.rendezvous_timeout = self.stall_timeout.map(f64::from);
         let stall_timeout = settings.rendezvous_timeout.map_or(STALL_TIMEOUT, Duration::from_secs_f64);
         cluster.run_on_ranks(name, &settings, stall_timeout, |group| {
-            check_same(group, "arguments for the input or the output", &format!("{options:?}"))?;
+            options.iter().try_for_each(|(name, value)| check_same(group, name, &format!("{value:?}")))?;
             body(group)
         })
     }
@@ -76,5 +78,12 @@ impl RankArgs {
 pub(crate) fn log_on_rank_0(group: Group, line: &str) {
     if group.rank() == 0 {
         log_line(line);
+    }
+}
+
+/// Logs the warnings in the `notes` on `source`, which are complete only on rank 0 of `group`.
+pub(crate) fn log_notes_on_rank_0(group: Group, source: &str, notes: &Notes) {
+    if group.rank() == 0 {
+        log_data_warnings(source, notes);
     }
 }

@@ -1,12 +1,12 @@
 //! The flags of `eval` and `recommend` that select the items to exclude because a user has already interacted
 //! with them.
 
+use super::log_notes_on_rank_0;
 use dunlin::data::Batches;
 use dunlin::data::distributed::Group;
 use dunlin::model::Predictor;
 use dunlin::{Error, Result};
 use dunlin_models::recommend::{original_batches, seen_batches, seen_by_new_users};
-use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -57,9 +57,7 @@ impl SeenItemsArgs {
         if !self.seen.is_empty() {
             let source = self.seen.join("\n");
             let (items, notes) = seen_by_new_users(run, predictor, users, &source)?;
-            if group.rank() == 0 {
-                log_data_warnings(&source, &notes);
-            }
+            log_notes_on_rank_0(group, &source, &notes);
             seen = items;
         }
         let merge = |(seen, own): (Vec<u32>, &Vec<(u32, f32)>)| {
@@ -86,9 +84,7 @@ impl SeenItemsArgs {
             files => {
                 let source = files.join("\n");
                 let (ratings, notes) = seen_batches(run, predictor, Some(&source), readers)?;
-                if group.rank() == 0 {
-                    log_data_warnings(&source, &notes);
-                }
+                log_notes_on_rank_0(group, &source, &notes);
                 Ok(ratings)
             }
         }

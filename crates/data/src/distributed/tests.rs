@@ -370,7 +370,7 @@ fn input_to_predict_matches_the_serial_reader() {
         };
         let on_threads = read(&|reader| {
             let files = reader.list_files(&source).unwrap();
-            assert!(reader.can_split(&files), "seed {seed}");
+            assert!(reader.can_split(&files, Group::single()).unwrap(), "seed {seed}");
             let files = files.shared_by(ranks);
             join(on_ranks(ranks, |group| reader.read_batches_part(&files, scratch.as_ref(), group).unwrap()))
         });

@@ -469,12 +469,12 @@ impl FileSet {
         self.files.len()
     }
 
-    /// Compares the copies of each file, unless they have the same size and precise modification time. Returns the name
-    /// of a local file that differs from the copy on the lowest rank. All ranks must call this.
+    /// Compares the copies of each file, unless they have the same size and precise modification time. Returns the error
+    /// for a local file that differs from the copy on the lowest rank, which calls the contents `what`. All ranks must call this.
     ///
     /// # Errors
     /// Returns an error if a file cannot be read or a rank fails.
-    pub fn find_differing_copy(&self, group: Group) -> Result<Option<&str>> {
+    pub fn find_differing_copy(&self, what: &str, group: Group) -> Result<Option<Error>> {
         let candidates: Vec<&File> = self.files.iter().filter(|file| file.has_differing_metadata).collect();
         if candidates.is_empty() {
             return Ok(None);
@@ -488,7 +488,13 @@ impl FileSet {
         })?;
         let differing =
             local.iter().zip(&expected).position(|(local, expected)| local.is_some() && local != expected);
-        Ok(differing.map(|index| candidates[index].name.as_str()))
+        Ok(differing.map(|index| {
+            Error::Data(format!(
+                "the {what} in {} differs from that of another host; files with the same name must be identical, so give \
+                 different parts different names",
+                candidates[index].name
+            ))
+        }))
     }
 }
 

@@ -315,7 +315,7 @@ impl Predictor {
             chunk.width = values.len();
             chunk.bytes.len() >= CHUNK_BYTES
         };
-        self.map_predictions(data, group, &add, write)
+        self.map_predictions(data, self.plan(data, group)?, group, &add, write)
     }
 
     /// Returns the number of predicted values per row. Models do not declare it, so this predicts a blank row.
@@ -337,16 +337,17 @@ impl Predictor {
         Ok(width)
     }
 
-    /// Predicts all rows of `data`, collects them in chunks on the worker threads and passes those to `write` in order.
+    /// Predicts the rows of a [plan](Predictor::plan), collects them in chunks on the worker threads and passes those to
+    /// `write` in order.
     fn map_predictions<T: Default + Send + Serialize + DeserializeOwned>(
         &self,
         data: &Batches,
+        (mut tasks, task_bytes): (Vec<Task>, usize),
         group: Group,
         add: AddRow<T>,
         write: Emit<T>,
     ) -> Result<()> {
         let (algorithm, classes) = (&*self.saved.algorithm, self.saved.card.shape.classes.len().max(1));
-        let (mut tasks, task_bytes) = self.plan(data, group)?;
         let (threads, buffer_bytes) = self.schedule(task_bytes)?;
         if let TableAccess::ClassBlocks(_) = algorithm.table_access() {
             let max_rows = (buffer_bytes / (classes * size_of::<f32>())).max(1);

@@ -10,12 +10,12 @@ use super::validation::Validation;
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::loading::{LoadingMode, Manifests};
+use dunlin::Result;
 use dunlin::comm::Comm;
 use dunlin::data::distributed::{FileSet, Group, Inputs};
 use dunlin::loading::{is_worth_splitting, with_group};
 use dunlin::run::Run;
 use dunlin::train::Source;
-use dunlin::{Error, Result};
 
 /// The training and test files of all hosts.
 pub(super) struct InputFiles {
@@ -161,12 +161,10 @@ fn check_copies(
     run: &Run,
     validation: Option<&Validation>,
 ) -> Result<()> {
-    for (kind, set) in ["training", "test"].into_iter().zip(files.sets()) {
-        let Some(file) = with_group(comm, run, |group| set.find_differing_copy(group))? else { continue };
-        let error = Error::Data(format!(
-            "the {kind} data in {file} differs from that of another host; files with the same name must be identical, so give \
-             different parts different names"
-        ));
+    for (what, set) in ["training data", "test data"].into_iter().zip(files.sets()) {
+        let Some(error) = with_group(comm, run, |group| set.find_differing_copy(what, group))? else {
+            continue;
+        };
         return Err(match validation {
             Some(validation) => validation.reject(comm, error),
             None => error,

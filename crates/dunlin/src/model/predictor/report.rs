@@ -69,10 +69,12 @@ impl Predictor {
         let Some(task) = self.saved.task() else {
             return self.compare_with_baseline(data, seen, metrics, group);
         };
+        let (tasks, task_bytes) = self.plan(data, group)?;
         // The encoded rows are small, so the scores can use the memory that is reserved for unwritten output.
-        let mut evaluator = Evaluator::new(task, self.schedule(self.plan(data, group)?.1)?.1);
+        let mut evaluator = Evaluator::new(task, self.schedule(task_bytes)?.1);
         self.map_predictions(
             data,
+            (tasks, task_bytes),
             group,
             &|encoded: &mut Vec<u32>, row, values| {
                 task.encode(row.block, row.index, values, encoded);
