@@ -1,10 +1,11 @@
 """Detects a script that resumes with other *constants*: frozen parameters, and buffers that training leaves alone.
 
-A checkpoint replaces them, which a script without a seed needs, because it draws other random values at each start. A
-difference is therefore an *edit* only if a new random draw does not explain it. That test can be wrong, so edits only
-give a warning. The exception is class weights, whose edits take effect as in plain PyTorch.
+A checkpoint replaces them, which a script without a seed needs, because it draws other random values at each start.
+Another pretrained model looks like such a draw, so every difference in the `state_dict` counts as an *edit*. One in a
+non-persistent buffer counts only if a new random draw does not explain it. Both rules can be wrong, so edits only give
+a warning. The exception is class weights, whose edits take effect as in plain PyTorch.
 
-The same test finds other starting values of the trainable weights, such as those of a pretrained model.
+The test for random draws also finds other starting values of the trainable weights.
 """
 
 import warnings
@@ -42,6 +43,7 @@ class _Constant(NamedTuple):
     #: The result of `_sample`.
     values: Tensor
     is_parameter: bool
+    is_in_state_dict: bool
     is_in_loss: bool
     is_class_weight: bool
 
@@ -72,10 +74,6 @@ class Constants:
         self._is_seeded_late = generator.is_unused
         self._edited: dict[str, _Constant] = {}
         self._trainable_size = sum(each.numel() for index in range(len(model)) for each in model.optimized(index))
-        #: The labels of the parameters that differ, even if a new random draw may explain that.
-        self._differing: set[str] = set()
-        #: Whether one of them belongs to a run that started from a pretrained model with another source.
-        self._has_other_source = False
         self._weights = _StartingWeights(model, labels)
         #: The label of a parameter that shows the run to have started from another model.
         self._other_base: str | None = None
@@ -146,26 +144,16 @@ class Constants:
             differs = ~torch.isclose(old, new, rtol=_VALUE_TOLERANCE, atol=0)
             if not differs.any() or (old - new).double().norm() <= tolerance * old.double().norm():
                 return False
-            if constant.is_parameter:
-                self._differing.add(constant.label)
-                self._has_other_source |= context["pretrained"] != self._context["pretrained"]
             # The tests need enough values. The generator is weak evidence, since a script may set its seed late.
-            is_seeded = context["generator"] == self._context["generator"] and not constant.is_parameter
+            is_seeded = context["generator"] == self._context["generator"]
             max_untested = _MIN_TESTED_VALUES if constant.is_in_loss else _MIN_ORDERED_VALUES if is_seeded else 0
-            is_presumed_edited = constant.is_class_weight or len(new) <= max_untested
+            is_presumed_edited = constant.is_in_state_dict or constant.is_class_weight or len(new) <= max_untested
             if not is_presumed_edited and _may_be_random(old[differs], new[differs], constant.dtype):
                 return False
         self._edited[constant.label] = constant
         return True
 
     def _report(self) -> None:
-        frozen = {each.label: each for each in self._all() if each.is_parameter}
-        # Another backbone looks like a new random draw, but few models consist mostly of frozen random weights. The
-        # source alone is not enough: the same model may have moved to another path, and have a new, random head.
-        other = {label: each for label, each in frozen.items() if label in self._differing}
-        size = sum(each.shape.numel() for each in frozen.values()) + self._trainable_size * (not self._has_other_source)
-        if 2 * sum(each.shape.numel() for each in other.values()) > size:
-            self._edited |= other
         edited = [each for label, each in self._edited.items() if label not in self._reported]
         self._reported.update(self._edited)
         if applied := [each.label for each in edited if self._takes_effect(each)]:
@@ -173,8 +161,9 @@ class Constants:
         if replaced := [each.label for each in edited if not self._takes_effect(each)]:
             _warn(
                 replaced,
-                "The checkpoint's frozen weights and buffers replace the script's. Unless these values are random, the "
-                "result belongs to the earlier model; resume with that model, or choose another `out`",
+                "The checkpoint's frozen weights and buffers replace the script's, so the result belongs to the "
+                "earlier model; resume with that model, or choose another `out`. If the script draws these values at "
+                "random, that is harmless, and a seed before the model is built avoids this warning in new runs",
             )
         elif self._other_base is not None and self._other_base not in self._reported:
             _warn(
@@ -261,6 +250,7 @@ def _find_constants(model: Model, labels: dict[Tensor, str]) -> list[dict[str, _
         frozen = {name: each for name, each in model.owned_parameters(index).items() if not each.requires_grad}
         changing = {*model.mutable_buffers[index], *model.local_buffers(index)}
         buffers = {name: buffer for name, buffer in layer.named_buffers() if name not in changing}
+        persistent = {buffer.name for buffer in buffers_of(layer) if buffer.is_persistent}
         layers.append(
             {
                 name: _Constant(
@@ -269,6 +259,7 @@ def _find_constants(model: Model, labels: dict[Tensor, str]) -> list[dict[str, _
                     tensor.dtype,
                     _sample(tensor, tensor in class_weights),
                     is_parameter=name in frozen,
+                    is_in_state_dict=name in frozen or name in persistent,
                     is_in_loss=tensor in in_loss or tensor in class_weights,
                     is_class_weight=tensor in class_weights,
                 )

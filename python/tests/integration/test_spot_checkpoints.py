@@ -107,9 +107,8 @@ def test_resuming_with_incompatible_state_is_an_error(tmp_path):
 class Scale(nn.Module):
     """A layer that multiplies by the first values of a buffer or a frozen parameter."""
 
-    def __init__(self, values, kind="non-persistent", source=""):
+    def __init__(self, values, kind="non-persistent"):
         super().__init__()
-        self.config = SimpleNamespace(name_or_path=source)
         if kind == "frozen":
             self.values = nn.Parameter(values, requires_grad=False)
         else:
@@ -145,12 +144,11 @@ def test_changed_class_weights_take_effect_as_in_plain_pytorch(tmp_path):
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("kind", ["frozen", "persistent", "non-persistent"])
-def test_random_constants_are_restored_without_a_warning(kind, tmp_path):
+def test_a_random_non_persistent_buffer_is_restored_without_a_warning(tmp_path):
     def make(seed):
         program = classifier(nn.Identity())
         torch.manual_seed(seed)
-        program.model[1] = Scale(torch.randn(8), kind)
+        program.model[1] = Scale(torch.randn(8))
         return program
 
     losses = make(1).train(out=tmp_path, steps=2) + make(2).train(out=tmp_path)
@@ -201,13 +199,15 @@ def test_a_callback_keeps_its_own_entries_in_the_optimizer_state_across_a_resume
     torch.testing.assert_close(found, expected)
 
 
-@pytest.mark.parametrize(("size", "has_source"), [(80, True), (500, False)])
-def test_another_base_model_is_reported_whenever_the_run_resumes(size, has_source, tmp_path):
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("size", "kind"), [(8, "frozen"), (80, "frozen"), (500, "frozen"), (80, "persistent")])
+def test_another_base_model_is_reported_whenever_the_run_resumes(size, kind, tmp_path):
     def make(seed):
-        values = torch.randn(size, generator=seeded(seed))  # the model has 92 other weights
-        return classifier(Scale(values, "frozen", f"base{seed}" * has_source))
+        program = classifier(Scale(torch.zeros(size), kind))  # the model has 92 other weights
+        program.model[1].load_state_dict({"values": torch.randn(size, generator=seeded(seed))})
+        return program
 
-    losses = make(1).train(out=tmp_path, steps=2)
+    losses = make(1).train(out=tmp_path, steps=1) + make(1).train(out=tmp_path, steps=2)
     for steps in (3, 4):
         with pytest.warns(UserWarning, match=r"other values of layers\[1\].values .* belongs to the earlier model"):
             losses += make(2).train(out=tmp_path, steps=steps)
@@ -282,32 +282,29 @@ def test_a_checkpoint_without_the_origin_of_its_constants_resumes(tmp_path):
         classifier(Scale(frequencies(9))).train(out=tmp_path, steps=3)
 
 
-def compare_constants(old, new, kind):
-    trained = nn.Linear(100, 100, device="meta")
-
+def compare_constants(old, new):
     def constants(values, generator):
-        model = Model([Scale(values, kind), trained], None, None, None, 0)
+        model = Model([Scale(values)], None, None, None, 0)
         return Constants(model, GeneratorState(generator, is_unused=False), has_copy=False)
 
     constants(new, 1).compare_description(constants(old, 2).describe())
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("kind", ["frozen", "non-persistent"])
-def test_edits_are_distinguished_from_random_draws(kind):
+def test_edits_are_distinguished_from_random_draws():
     torch.manual_seed(0)
     weights = torch.randn(5000)
     draws = [torch.randn, torch.rand, lambda size: torch.randperm(size).int(), lambda size: torch.rand(size) < 0.3]
     draws += [lambda size: torch.randn(size).bfloat16(), lambda size: torch.cat([weights, torch.randn(size)])]
     for draw in draws:
         for size in (1, 3, 20, 100, 5000):
-            compare_constants(draw(size), draw(size), kind)
+            compare_constants(draw(size), draw(size))
     edits = [(weights, weights + 0.01 * torch.randn(5000)), (weights, 3 * torch.randn(5000))]
     edits += [(frequencies(100), frequencies(500)), (torch.tensor([0.07]), torch.tensor([0.1]))]
     edits += [(torch.tensor(2.0), torch.tensor(4.0)), (torch.ones(3), torch.tensor([1.0, 5, 20]))]
     for old, new in edits:
         with pytest.warns(UserWarning, match="The checkpoint's .* replace the script's"):
-            compare_constants(old, new, kind)
+            compare_constants(old, new)
 
 
 def edit_manifest(checkpoint, **changes):
