@@ -17,6 +17,7 @@ from torch import Tensor
 
 from .call_sites import Stack, describe_site, iteration_of, user_stack
 from .codec import is_dense, raw_bytes
+from .detached_loss import DetachedLoss
 from .interception import Interceptor
 from .nested import tensors
 from .python_counts import PythonCounts
@@ -118,15 +119,19 @@ def magnitude(terms: list[Term]) -> float:
     return sum(abs(term.coefficient * term.value) for term in terms)
 
 
-def trace(loss: Callable[[], Tensor], samples: int, *, create_graph: bool = False) -> tuple[Tensor, list[TracedTerm]]:
-    """Returns the loss of a micro-batch and the terms that contribute to it."""
-    tracer = _Tracer(samples)
+def trace(
+    loss: Callable[[], Tensor], samples: int, *, create_graph: bool = False, is_detached: bool = False
+) -> tuple[Tensor, list[TracedTerm]]:
+    """Returns the loss of a micro-batch and the terms that contribute to it. One that `is_detached` has no gradient."""
+    detached = DetachedLoss() if is_detached else None
+    tracer = _Tracer(samples, detached)
     with tracer.active():
         value = loss()
-    if not tracer.terms or not value.requires_grad:
+    root = detached.twin_of(value) if detached else value
+    if not tracer.terms or not root.requires_grad:
         return value, []
     coefficients = torch.autograd.grad(
-        value, tracer.outputs, retain_graph=True, create_graph=create_graph, allow_unused=True
+        root, tracer.outputs, retain_graph=True, create_graph=create_graph, allow_unused=True
     )
     contributing = []
     for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
@@ -142,8 +147,9 @@ def trace(loss: Callable[[], Tensor], samples: int, *, create_graph: bool = Fals
 
 
 class _Tracer(Interceptor):
-    def __init__(self, samples: int) -> None:
+    def __init__(self, samples: int, detached: DetachedLoss | None) -> None:
         super().__init__()
+        self._detached = detached
         self.terms: list[Term] = []
         self.outputs: list[Tensor] = []
         self._divisor_ids: dict[object, int] = {}
@@ -166,7 +172,7 @@ class _Tracer(Interceptor):
         elif len(args) == 2 and name in _PRODUCTS:
             self._mark_scaled_terms(args[0], args[1])
             self._mark_scaled_terms(args[1], args[0])
-        result = function(*args, **kwargs)
+        result = self._detached.call(name, function, args, kwargs) if self._detached else function(*args, **kwargs)
         outputs = tensors(result)
         if not outputs:
             self._record_python_conversion(name, result, origin)
@@ -174,19 +180,23 @@ class _Tracer(Interceptor):
                 self._conditions[user_stack(trace.__code__)] += 1
         elif is_stand_in(outputs[0]) and (outputs[0].ndim == 0 or name == "unique"):
             return result  # this replayed statistic of an earlier segment is neither a count nor a term
-        elif name == "unique" and not outputs[0].requires_grad:
+        elif name == "unique" and not self._is_learned(outputs[0]):
             self._distinct_values = crc32(raw_bytes(outputs[0]).data)
         elif _has_data_dependent_size(name, args, kwargs):
             origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
         elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:
             reduces = name in _MEANS or name in _SUMS
-            if result.requires_grad and (reduces or "reduction" in kwargs):
+            is_learned = self._is_learned(result)
+            if is_learned and (reduces or "reduction" in kwargs):
                 return self._add_term(name, function, args or (kwargs["input"],), kwargs, result, origin)
-            if not result.requires_grad and (reduces or (name in ("sub", "rsub") and origin.count is not None)):
+            if not is_learned and (reduces or (name in ("sub", "rsub") and origin.count is not None)):
                 origin = _Origin(count=float(result.abs()))
         if origin is not _NO_ORIGIN and origin != _NO_ORIGIN:
             self._origins.update(dict.fromkeys(outputs, origin))
         return result
+
+    def _is_learned(self, tensor: Tensor) -> bool:
+        return self._detached.depends_on_weights(tensor) if self._detached else bool(tensor.requires_grad)
 
     def _merge_origins(self, operands: list[Tensor]) -> _Origin:
         origins = [self._origins[operand] for operand in operands if operand in self._origins]
@@ -215,7 +225,7 @@ class _Tracer(Interceptor):
         for index, term in terms.items():
             if isinstance(factor, Tensor):
                 count = self._merge_origins([factor]).count
-                is_count = count is not None and not factor.requires_grad
+                is_count = count is not None and not self._is_learned(factor)
                 is_zero = is_count and count == 0
                 is_denominator = is_count
             else:
@@ -251,7 +261,7 @@ class _Tracer(Interceptor):
         if not isinstance(divisor, Tensor):
             return (dividend, 1 if origin.terms and self._counts.zero_sites and divisor == 0 else divisor), origin
         count = self._merge_origins([divisor]).count
-        if count is None or divisor.ndim > 0 or divisor.requires_grad:
+        if count is None or divisor.ndim > 0 or self._is_learned(divisor):
             return (dividend, divisor), origin
         if not origin.terms:
             origin = _Origin(count=origin.count, divisor=float(divisor) if count else 0.0)
@@ -287,7 +297,7 @@ class _Tracer(Interceptor):
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))
         self.terms.append(term)
-        self.outputs.append(result)
+        self.outputs.append(self._detached.add_term(copy) if self._detached else result)
         return copy
 
 

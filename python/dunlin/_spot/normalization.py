@@ -80,9 +80,11 @@ def step_magnitude(lanes: list[LaneLoss]) -> float:
     return sum(lane.share * magnitude(lane.terms) for lane in lanes)
 
 
-def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
+def first_attempt(
+    loss: Callable[[], Tensor], samples: int, share: float, is_detached: bool = False
+) -> tuple[Tensor, LaneLoss]:
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
-    value, traced = trace(loss, samples)
+    value, traced = trace(loss, samples, is_detached=is_detached)
     terms = [each.term for each in traced]
     total, sum_of_terms = float(value.detach()), sum(term.coefficient * term.value for term in terms)
     lane = LaneLoss(share, 1.0, abs(total - sum_of_terms) / (max(abs(total), abs(sum_of_terms)) or 1), terms)

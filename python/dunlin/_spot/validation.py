@@ -52,7 +52,7 @@ class Validation:
     """The validation of a run.
 
     A mean over tokens covers the tokens of the whole dataset. A loss that is a function of the whole batch is averaged
-    over batches of the size of the global batch. So is one without a gradient, because its terms cannot be found.
+    over batches of the size of the global batch. So is one whose terms cannot be found, such as a Python number.
 
     The loss may be another function in evaluation mode, so the policy of training is checked there. The checks undo
     what they change in the script's variables, such as the metrics that the loss collects.
@@ -74,6 +74,8 @@ class Validation:
         self._every, self._monitor, self._hooks = every, monitor, hooks
         self._micro_batch, self._global_batch = micro_batch, global_batch
         self._needs_activations = False
+        #: Whether the loss has no gradient in evaluation mode, but may still be a mean.
+        self._is_detached = False
         #: The size of the batches, once evaluation mode has shown that their losses can only be averaged.
         self._averaged_batch: int | None = None
         #: The results so far, by the number of completed steps.
@@ -122,6 +124,9 @@ class Validation:
             if others and self._monitor.policy.is_mean:
                 with suppress(Exception):  # validation reports a batch that fails
                     pair = [first, self._evaluate(layers, others[-1])]
+                    if _is_opaque(pair):
+                        self._is_detached = True
+                        pair = [self._evaluate(layers, batch.indices) for batch in pair]
                     is_doubtful = _doubtful_pairs(pair, find_ambiguities([batch.loss for batch in pair]))
                     if _is_opaque(pair) or not (is_doubtful or self._combines(layers, pair, self._monitor.policy)):
                         self._start_averaging(layers)
@@ -191,7 +196,7 @@ class Validation:
 
     def _start_averaging(self, layers: list[nn.Module]) -> None:
         """Switches to an average over global batches, or over the current ones if those cannot be evaluated."""
-        indices = next(self._batch_indices())
+        indices, self._is_detached = next(self._batch_indices()), False
         self._averaged_batch = min(len(indices), self._global_batch)
         larger = list(range(min(self._global_batch, len(self._model.dataset))))
         with suppress(Exception):  # the model may accept only one batch size, or the device may lack the memory
@@ -211,8 +216,7 @@ class Validation:
             warnings.warn(
                 f"the validation loss is an average over batches of {self._averaged_batch} samples, and depends on "
                 f"micro_batches: in evaluation mode it {cause}, and a batch of {self._global_batch} is too large or "
-                "fails. Return a mean over samples or tokens without torch.no_grad() or detach(), and compute other "
-                "metrics in a callback",
+                "fails. Return a mean over samples or tokens, and compute other metrics in a callback",
                 stacklevel=1,
             )
 
@@ -277,7 +281,8 @@ class Validation:
 
     def _traced_loss(self, layers: list[nn.Module], indices: list[int]) -> tuple[Tensor, normalization.LaneLoss]:
         """Returns the loss of a batch and its terms, if possible without keeping the activations of the whole model."""
-        arguments = partial(self._batch_loss, layers, indices), len(indices), len(indices) / len(self._model.dataset)
+        loss, share = partial(self._batch_loss, layers, indices), len(indices) / len(self._model.dataset)
+        arguments = loss, len(indices), share, self._is_detached
         if not self._needs_activations:
             # This fails if the model or the loss computes gradients. Any other error recurs below.
             with suppress(RuntimeError), saved_tensors_hooks(_save_if_small, _load_saved):
@@ -317,7 +322,7 @@ def _average(batches: list[_Batch]) -> float:
     if undefined and any(isfinite(batch.value) for batch in batches):
         warnings.warn(
             f"the validation loss is NaN because of samples {undefined[0][0]} to {undefined[0][-1]}. If they have no "
-            "labels, compute the loss without torch.no_grad() or detach(), so that they can be skipped",
+            "labels, return a mean over samples or tokens without item(), so that they can be skipped",
             stacklevel=1,
         )
     return _combine(batches, _AVERAGING)

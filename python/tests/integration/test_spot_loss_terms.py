@@ -106,9 +106,16 @@ def masked(x, y):
     return F.cross_entropy(x, y, ignore_index=0)
 
 
-def without_gradient(x, y):
-    with torch.no_grad():
-        return masked(x, y)
+def as_number(x, y):
+    return torch.tensor(masked(x.detach(), y).item())
+
+
+def masked_ratio(x, y):
+    losses = F.cross_entropy(x, y, reduction="none")
+    mask = (y > 0).type_as(losses)
+    total = (losses * mask).sum()
+    total /= mask.sum()
+    return (total + 0.1 * x.square().mean()).detach().cpu()
 
 
 def f1_score(x, y):
@@ -135,7 +142,9 @@ def validated(evaluate, micro_batches=4, labels=None):
 @pytest.mark.parametrize(
     "evaluate",
     [
-        without_gradient,
+        as_number,
+        lambda x, y: masked(x.detach(), y).exp_(),
+        lambda x, y: F.cross_entropy(x.detach(), y, reduction="sum"),
         f1_score,
         contrastive,
         lambda x, y: masked(x, y).exp(),
@@ -158,6 +167,21 @@ def test_another_mean_in_evaluation_mode_covers_the_whole_dataset():
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode, torch.enable_grad])
+@pytest.mark.parametrize("evaluate", [masked_ratio, lambda x, y: masked(x, y).detach()])
+def test_a_mean_without_a_gradient_covers_the_whole_dataset(evaluate, mode):
+    @mode()
+    def collecting(x, y):
+        collected.append(evaluate(x, y))
+        return collected[-1]
+
+    collected = []
+    found, batches = validated(collecting)
+    assert found == pytest.approx(evaluate(*map(torch.cat, zip(*batches, strict=True))).item(), rel=1e-5)
+    assert not any(loss.requires_grad for loss in collected)
+
+
+@pytest.mark.filterwarnings("error")
 def test_validation_warns_if_it_needs_global_batches_that_are_too_large(monkeypatch):
     def accuracy(x, y):
         return (x.argmax(1) == y).float().mean()
@@ -171,10 +195,12 @@ def test_validation_warns_if_it_needs_global_batches_that_are_too_large(monkeypa
 
 def test_validation_names_a_batch_without_labels_or_a_gradient():
     with pytest.warns(UserWarning, match="NaN because of samples 24 to 29"):
-        validated(without_gradient, labels=(torch.arange(30) < 24).long())
+        validated(as_number, labels=(torch.arange(30) < 24).long())
 
 
-@pytest.mark.parametrize("evaluate", [masked, f1_score, lambda x, y: masked(x, y) + x.norm() ** 2 / len(x)])
+@pytest.mark.parametrize(
+    "evaluate", [masked, masked_ratio, f1_score, lambda x, y: masked(x, y) + x.norm() ** 2 / len(x)]
+)
 def test_metrics_count_each_validation_sample_once(evaluate):
     labels = []
     _, batches = validated(lambda x, y: labels.extend(y.tolist()) or evaluate(x, y))
