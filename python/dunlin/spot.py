@@ -125,8 +125,9 @@ def train(
     optimizer
         An optimizer of the model's parameters, or a function that creates one from a list of parameters, such as
         `AdamW`, `Adam` or `SGD` from this module. Each layer gets its own optimizer with these settings, so the state
-        of a given optimizer does not change. Its step hooks, and the global ones, run once per step on the leader,
-        with the restrictions of `callbacks`. The default is ``AdamW(lr=3e-4)``.
+        of a given optimizer does not change, except that a schedule-free one receives the final state for its
+        ``eval()``. Its step hooks, and the global ones, run once per step on the leader, with the restrictions of
+        `callbacks`. The default is ``AdamW(lr=3e-4)``.
     global_batch
         The number of samples per step, regardless of the number of workers.
     micro_batches
@@ -188,6 +189,7 @@ def train(
         How workers exchange activations and gradients: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
+    from ._optimizer_state import has_evaluation_weights
     from ._spot import allocator, determinism, devices, paging
     from ._spot.building import build_model
     from ._spot.constants import Constants, generator_state
@@ -371,6 +373,9 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
+        is_schedule_free = not callable(optimizer) and has_evaluation_weights(optimizer)
+        if is_schedule_free:
+            validate.swap_weights = leader.use_evaluation_weights
         devices.release_gpu_cache()  # the first worker shares this GPU
         hooks.call_id = f"{total} steps of {digest:x} into {run_directory}"
         finished_steps = hooks.finished_steps()  # a callback may have ended training before `total`
@@ -409,6 +414,8 @@ def train(
             was_finished=FINISHED_VARIABLE in env,
         )
         local_state_check.finish()
+        if completed and is_schedule_free:
+            leader.return_optimizer_state(optimizer)
         if completed is not None and (completed >= last_step or hooks.has_stopped_early):
             leader.check_trained_model(completed)
             if completed:
@@ -431,7 +438,7 @@ def train(
     if not hooks.losses and finished_steps is None:
         text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
         warnings.warn(text if total else "steps is 0, so nothing was trained", stacklevel=2)
-    elif not callable(optimizer) and leader.has_optimizer_state():
+    elif not (callable(optimizer) or is_schedule_free) and leader.has_optimizer_state():
         if optimizer in _USED_OPTIMIZERS and 0 in hooks.losses:
             warnings.warn(
                 "this call of train() started without the state that an earlier one built up for this "

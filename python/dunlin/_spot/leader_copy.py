@@ -3,6 +3,7 @@
 from math import inf
 
 from .._core import memory_limit
+from .._optimizer_state import has_evaluation_weights
 from .devices import gpu_memory_bytes
 from .gradients import hooks
 from .model import Model
@@ -26,6 +27,7 @@ def keeps_copy(
             hooks(parameter) for parameters in model.parameters for parameter in parameters
         ),
         "does not support optimizer step hooks, which run on the leader": any(script_hooks(optimizer)),
+        "does not support schedule-free optimizers, whose eval() needs their state": has_evaluation_weights(optimizer),
     }
     obstacle = next((text for text, applies in obstacles.items() if applies), None)
     if requested is None:

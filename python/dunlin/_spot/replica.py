@@ -35,7 +35,7 @@ from .loss_monitor import LossMonitor
 from .migration import migrate_tied_parameters
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
-from .optimizers import OptimizerVariables, Schedule
+from .optimizers import OptimizerVariables, Restriction, Schedule
 from .paging import is_paged, load_on_demand, page_out, paged_copy
 from .pass_snapshot import Buffers, PassSnapshot
 from .placeholders import is_placeholder, placeholder
@@ -452,6 +452,23 @@ class Replica:
     def has_optimizer_state(self) -> bool:
         """Returns whether an optimizer of this process has state, such as momentum."""
         return any(tensors(list(optimizer.state.values())) for optimizer in self._optimizers.values())
+
+    def return_optimizer_state(self, given: Optimizer) -> None:
+        """Gives the state of the layers' optimizers to the script's, of which they are a `Restriction`."""
+        for index in filter(self._model.optimized, range(len(self._model))):
+            part = self._optimizer(index)
+            attributes, *entries = self._variables[index].values(part)
+            vars(given).update(attributes)
+            given.state.update(part.state)
+            for group, values in zip(given.param_groups, entries, strict=True):
+                group.update(values)
+
+    def use_evaluation_weights(self) -> None:
+        """Calls `eval` on copies of schedule-free optimizers. The caller must restore the weights exactly."""
+        for index in filter(self._model.optimized, range(len(self._model))):
+            with self._model.ties.originals(self._model.optimized(index)) as parameters:
+                Restriction(self._optimizer(index))(parameters).eval()
+        self._model.ties.share()
 
     def serialize(self, index: int) -> list[Bytes]:
         """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""

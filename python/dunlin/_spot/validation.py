@@ -1,7 +1,7 @@
 """Computes the loss on a validation set, with the leader's copy of the model or the weights of a checkpoint."""
 
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
@@ -78,6 +78,8 @@ class Validation:
         self._is_detached = False
         #: The size of the batches, once evaluation mode has shown that their losses can only be averaged.
         self._averaged_batch: int | None = None
+        #: Swaps in the weights that a schedule-free optimizer has for evaluation.
+        self.swap_weights: Callable[[], None] | None = None
         #: The results so far, by the number of completed steps.
         self.losses: dict[int, float] = {}
 
@@ -144,10 +146,13 @@ class Validation:
     def _evaluating(self) -> Iterator[list[nn.Module]]:
         # Evaluation mode may change weights and buffers, which workers would miss. The dry run also enables autograd,
         # through which the terms of the loss are found.
-        with self._model.dry_run(), self._model.as_given() as layers, allowing_any_kernel():
-            for layer in layers:
-                layer.eval()
-            yield layers
+        with self._model.dry_run(changes_weights=self.swap_weights is not None):
+            if self.swap_weights is not None:
+                self.swap_weights()
+            with self._model.as_given() as layers, allowing_any_kernel():
+                for layer in layers:
+                    layer.eval()
+                yield layers
 
     def _dataset_loss(self) -> float:
         with self._evaluating() as layers:

@@ -669,7 +669,7 @@ class _Update:
     changes: list[list[Tensor]]
     #: What each optimizer keeps outside of its `state`.
     variables: list[list[dict[str, Any]]]
-    #: Whether the optimizer of the whole model then had other weights for evaluation.
+    #: Whether the optimizer of the whole model then had other weights for evaluation, which the script cannot get.
     swaps_weights: bool
 
     def first_difference(self, other: "_Update") -> int | None:
@@ -706,7 +706,8 @@ def _update(
                         optimizer.move()
                     optimizer.step()
         variables = [optimizer.variables() for optimizer in optimizers]
-        swaps_weights = not is_per_layer and _swaps_weights(optimizers[0].optimizer)
+        is_given = isinstance(model.optimizer_factory, Restriction)  # then the script's optimizer receives the state
+        swaps_weights = not (is_per_layer or is_given) and _swaps_weights(optimizers[0].optimizer)
         for optimizer in optimizers:
             optimizer.reset()
         changes = [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
@@ -750,7 +751,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
     if expected.swaps_weights:
         return [
             "validation and the result would lack the weights that optimizer.eval() swaps in, because each layer has "
-            "its own optimizer; use an optimizer with a schedule, or dunlin.join"
+            "its own optimizer; pass an optimizer of the whole model instead of a function, or use dunlin.join"
         ]
     # Differing variables may be only for logging. To reveal an effect, the layers' gradients flip at different rates.
     for interval in () if expected.has_same_variables(moved) else _FLIP_INTERVALS:
