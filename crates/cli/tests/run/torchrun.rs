@@ -80,7 +80,7 @@ fn c10d_follows_node_ranks_and_the_local_address() {
 #[test]
 fn c10d_restarts_with_the_remaining_nodes() {
     let (dir, flags) = (TestDir::new(), c10d_flags("2:3") + " --rdzv-conf last_call_timeout=5");
-    let script = &format!("{AWAITS_ALL}; echo $TORCHELASTIC_RESTART_COUNT $WORLD_SIZE; test $WORLD_SIZE = 2");
+    let script = &format!("echo $TORCHELASTIC_RESTART_COUNT $WORLD_SIZE; {AWAITS_ALL}; test $WORLD_SIZE = 2");
     let [lost, survivors @ ..] =
         [0, 1, 1].map(|restarts| start(&dir, &format!("{flags} --max-restarts {restarts}"), script));
     assert_eq!(lost.wait().assert_exit(1).out, "0 3\n");
@@ -135,7 +135,8 @@ fn c10d_stops_waiting_for_a_restart_when_the_job_succeeds() {
 
 #[test]
 fn c10d_starts_a_second_job_only_after_the_first() {
-    let (dir, flags) = (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0 -n 1");
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0 -n 1 --min-workers 1");
     let mut first = start(&dir, &flags, &format!("echo started >&2; {AWAITS_DONE}"));
     first.wait_for_stderr("started");
     let mut second = start(&dir, &flags, "ls done");
@@ -143,6 +144,57 @@ fn c10d_starts_a_second_job_only_after_the_first() {
     dir.write("done", "");
     first.wait().assert_exit(0);
     assert_eq!(second.wait().assert_exit(0).out, "done\n");
+}
+
+/// Prints the attempt's settings, and runs until the file `done` exists. It exits with code 0 on `SIGTERM`, as a script that saves may.
+fn reports_and_waits() -> String {
+    format!(
+        "trap 'exit 0' TERM; echo $TORCHELASTIC_RESTART_COUNT/$WORLD_SIZE | tee -a /dev/stderr; {AWAITS_DONE}"
+    )
+}
+
+#[test]
+fn c10d_restarts_all_nodes_when_one_of_the_same_job_arrives() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2:3") + " --rdzv-conf last_call_timeout=0 -n 1");
+    let start = |id| start(&dir, &format!("{flags} --rdzv-id {id}"), &reports_and_waits());
+    let mut first_nodes = [start("a"), start("a")];
+    first_nodes.iter_mut().for_each(|node| node.wait_for_stderr("0/2"));
+    assert_contains(&start("b").wait().assert_exit(1).err, r#"it runs the job "--rdzv-id b""#);
+    let mut late = start("a");
+    first_nodes.iter_mut().chain([&mut late]).for_each(|node| node.wait_for_stderr("0/3"));
+    dir.write("done", "");
+    assert_eq!(first_nodes.map(|node| node.wait().assert_exit(0).out), ["0/2\n0/3\n"; 2]);
+    assert_eq!(late.wait().assert_exit(0).out, "0/3\n");
+}
+
+#[test]
+fn c10d_restarts_ranks_that_wait_for_a_failed_node() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2") + " -n 1 --max-restarts 1");
+    let mut waiting = start(&dir, &flags, &reports_and_waits());
+    let fails_once = "until test -e fail; do sleep 0.05; done; test $TORCHELASTIC_RESTART_COUNT = 1";
+    let failing = start(&dir, &flags, fails_once);
+    waiting.wait_for_stderr("0/2");
+    dir.write("fail", "");
+    // A node that has finished does not count as failed.
+    failing.wait().assert_exit(0);
+    dir.write("done", "");
+    assert_eq!(waiting.wait().assert_exit(0).out, "0/2\n1/2\n");
+}
+
+#[test]
+fn c10d_lets_a_finishing_job_end_before_a_node_that_arrives() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0");
+    let script = format!(
+        "test $RANK = 0 || {{ echo $$ >finished; exit; }}; until test -s finished && ! kill -0 $(cat finished); do sleep 0.05; done; {}",
+        reports_and_waits()
+    );
+    let mut saving = start(&dir, &format!("{flags} -n 2"), &script);
+    saving.wait_for_stderr("0/2");
+    let mut late = start(&dir, &format!("{flags} -n 1"), "ls done");
+    late.wait_for_stderr("waiting for the other nodes");
+    dir.write("done", "");
+    assert_eq!(saving.wait().assert_exit(0).out, "0/2\n");
+    assert_eq!(late.wait().assert_exit(0).out, "done\n");
 }
 
 #[test]
@@ -161,12 +213,8 @@ fn c10d_starts_no_rank_of_an_incomplete_or_inconsistent_job() {
     let (dir, flags) = (TestDir::new(), c10d_flags("2"));
     let start = |extra: &str| start(&dir, &format!("{flags} {extra}"), "touch started");
     start("--rdzv-conf join_timeout=1").wait().assert_exit(1).assert_error(&["1 of at least 2"]);
-    for (extra, part) in
-        [(["--rdzv-id a", "--rdzv-id b"], "--rdzv-id is"), (["-n 1 --min-workers 3"; 2], "1 to 2")]
-    {
-        for node in extra.map(start) {
-            assert_contains(&node.wait().assert_exit(2).err, part);
-        }
+    for node in ["-n 1 --min-workers 3"; 2].map(start) {
+        assert_contains(&node.wait().assert_exit(2).err, "1 to 2");
     }
     let mut waiting = start("-n 1");
     waiting.wait_for_stderr("waiting for the other nodes");

@@ -234,13 +234,12 @@ impl Hosts {
         state.listener = None;
     }
 
-    /// Takes over the leader's port from the `previous` cluster at the same address, without its members, so that no
-    /// other process can bind it in between. Drop the previous communicator first.
-    #[must_use]
-    pub fn with_port_of(self, previous: &Hosts) -> Hosts {
-        let listener = previous.state().lock().listener.take();
-        self.state().lock().listener = listener;
-        self
+    /// Returns a new cluster with the same settings. On rank 0 it takes over the port, so that no other process can bind
+    /// it in between. Drop the communicator first.
+    pub fn without_members(&self) -> Hosts {
+        let hosts = Hosts { kept: SharedState::default(), ..self.clone() };
+        hosts.state().lock().listener = self.state().lock().listener.take();
+        hosts
     }
 
     /// Returns the election, if the cluster has one.
@@ -451,7 +450,15 @@ impl Hosts {
     /// # Errors
     /// Returns [`Error::Launch`] if too few ranks join in time, or [`Error::Lost`] if a rank fails.
     pub fn open(&self) -> Result<Comm> {
-        self.rendezvous("", &|| Ok(Buffer::new()))?.0.open()
+        self.open_job("")
+    }
+
+    /// Works like [`Hosts::open`], but rejects a process with another `name` for its job.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Hosts::open`].
+    pub fn open_job(&self, name: &str) -> Result<Comm> {
+        self.rendezvous(name, &|| Ok(Buffer::new()))?.0.open()
     }
 
     /// Joins the cluster and runs `body`, for ranks that each get their work from their own arguments. A rank with

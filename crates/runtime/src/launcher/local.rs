@@ -4,6 +4,7 @@
 mod leader;
 mod logs;
 mod nodes;
+mod peers;
 mod reports;
 mod startup;
 
@@ -15,6 +16,7 @@ use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, is_s
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
+use dunlin::comm::RankFailure;
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
 use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
@@ -22,6 +24,7 @@ use dunlin_os::group_signals::GroupProbe;
 use leader::LeaderTracker;
 use logs::Logs;
 use nodes::{Layout, MAX_LOCAL_RANKS, PreviousAttempt};
+use peers::{PeerMonitor, RestartCause};
 use reports::Reports;
 use rustix::process::Signal;
 use startup::StartupMonitor;
@@ -89,6 +92,8 @@ struct Attempt<'a> {
     /// The number of ranks that must remain.
     min_ranks: usize,
     logs: Logs<'a>,
+    /// The monitor of the other launchers, if there was a rendezvous.
+    peers: Option<&'a PeerMonitor>,
 }
 
 /// The requests to stop the run: signals and preemption notices.
@@ -181,11 +186,10 @@ impl LocalLauncher {
             _ => "none".into(),
         });
         let (log_directory, mut restarts) = (self.logs.job_directory(&run_id), 0);
-        let (mut previous, mut endpoint, mut code) = (None, None, 0);
+        let (mut previous, mut disconnected, mut code) = (None, None, 0);
         loop {
             let should_stop = || requests.take_termination() || requests.is_stopping();
-            let layout;
-            (layout, endpoint) = match self.find_layout(previous, endpoint, should_stop) {
+            let (layout, peers) = match self.find_layout(previous, disconnected, should_stop) {
                 Err(error @ Error::Comm(_)) if previous.is_some() => {
                     log_line(&format!("dunlin: cannot restart: {error}"));
                     return Ok(code);
@@ -194,21 +198,41 @@ impl LocalLauncher {
             };
             let (number, nodes) = (layout.attempt, layout.nodes);
             let min_ranks = self.min_ranks_of(layout.world_size)?;
-            let directory = log_directory.join(format!("attempt_{restarts}"));
+            let directory = log_directory.join(format!("attempt_{number}"));
             let logs = Logs::create(&self.logs, &directory, self.ranks, self.role_name())?;
-            let attempt = Attempt { run_id: &run_id, restarts, layout, min_ranks, logs };
+            let attempt =
+                Attempt { run_id: &run_id, restarts, layout, min_ranks, logs, peers: peers.as_ref() };
             let is_over;
             (code, is_over) = self.supervise(&attempt, &mut requests)?;
             drop(attempt); // This prints the remaining output.
             previous = Some(PreviousAttempt { number, nodes, is_over });
-            if let Some(endpoint) = endpoint.take_if(|_| code == 0) {
-                endpoint.report_success();
+            disconnected = peers.map(PeerMonitor::stop);
+            if let (0, Some(disconnected)) = (code, &disconnected) {
+                disconnected.hosts.dismiss_pending();
             }
-            if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
+            // As in torchrun, this is not a failure, although local ranks may have failed when others were stopped.
+            let is_growing =
+                disconnected.as_ref().and_then(|peers| peers.cause) == Some(RestartCause::Arrival);
+            if code == 0 || (restarts == self.max_restarts && !is_growing) || requests.is_stopping() {
                 return Ok(code);
             }
-            restarts += 1;
-            log_line(&format!("dunlin: restarting all ranks ({restarts} of {} restarts)", self.max_restarts));
+            if !is_growing {
+                restarts += 1;
+                log_line(&format!(
+                    "dunlin: restarting all ranks ({restarts} of {} restarts)",
+                    self.max_restarts
+                ));
+            }
+        }
+    }
+
+    /// Returns the reason for which the local ranks must follow the other nodes into a restart, if they must.
+    fn restart_reason(&self, attempt: &Attempt) -> Option<&'static str> {
+        match attempt.peers?.restart_cause()? {
+            RestartCause::Arrival => Some("a node has arrived"),
+            RestartCause::Failure => {
+                (attempt.restarts < self.max_restarts).then_some("another node has failed")
+            }
         }
     }
 
@@ -251,6 +275,9 @@ impl LocalLauncher {
                 if status.success() {
                     successes += usize::from(!is_stopping); // Such a rank has finished, so it is not lost.
                     succeeded_at = Some(now);
+                    if let Some(peers) = attempt.peers.filter(|_| !is_stopping && failure.is_none()) {
+                        peers.report_finish();
+                    }
                     startup.record_exit(rank, 1);
                     if has_failover || rank == 0 || first_rank > 0 {
                         finished_at.get_or_insert(now);
@@ -294,6 +321,12 @@ impl LocalLauncher {
                     log("the other ranks continue");
                     startup.record_exit(rank, exit_code(status));
                 }
+            }
+            let is_training = failure.is_none() && succeeded_at.is_none() && !requests.is_stopping();
+            if let Some(reason) = self.restart_reason(attempt).filter(|_| is_training) {
+                log_line(&format!("dunlin: {reason}; stopping the ranks for a restart"));
+                (failure, is_over) = (Some(RankFailure::GONE.into()), true);
+                ranks.stop_all(now + exit_grace);
             }
             // A replacement waits for the next step of the others, which may be on other machines.
             let is_connecting = |rank| !replaced.contains(&rank) && reports.read(rank).is_connecting;

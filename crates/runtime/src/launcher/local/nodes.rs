@@ -2,11 +2,12 @@
 //! node ranks and may start different numbers of ranks. Without one, each derives its position from its own options.
 
 use super::LocalLauncher;
+use super::peers::{Connections, Disconnected, PeerMonitor, RestartCause};
 use crate::console::log_line;
 use crate::launcher::process::find_ports;
 use crate::timeouts::Timeouts;
 use dunlin::comm::time::{Clock, sleep};
-use dunlin::comm::{self, Buffer, Comm, Hosts, Message};
+use dunlin::comm::{self, Buffer, Hosts, Message};
 use dunlin::{Error, Result};
 use dunlin_os::process::host_name;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ use std::time::Duration;
 /// The limit on the ranks of one node.
 pub(super) const MAX_LOCAL_RANKS: usize = 1000;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The heartbeat timeout between launchers. It is long because a false alarm costs a restart.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of a rendezvous of launchers. The defaults are those of torchrun's `c10d` backend.
 #[derive(Clone, Debug)]
@@ -66,30 +69,9 @@ pub(super) struct PreviousAttempt {
     pub(super) is_over: bool,
 }
 
-/// The endpoint of the rendezvous, which its host keeps during an attempt so that no second job starts there. It is a
-/// cluster of one, in which the launchers that arrive are pending workers.
-pub(super) struct HeldEndpoint {
-    hosts: Hosts,
-    comm: Comm,
-}
-
-impl HeldEndpoint {
-    /// Tells the launchers that wait for a restart that the job has succeeded.
-    pub(super) fn report_success(self) {
-        self.release().dismiss_pending();
-    }
-
-    /// Stops accepting launchers, and returns the cluster that has the port.
-    fn release(self) -> Hosts {
-        drop(self.comm);
-        self.hosts
-    }
-}
-
 /// What a launcher tells the others in a rendezvous.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Node {
-    run_id: Option<String>,
     requested_rank: Option<usize>,
     name: String,
     ranks: usize,
@@ -97,32 +79,34 @@ struct Node {
     host: String,
     ports: [u16; 2],
     previous: Option<PreviousAttempt>,
+    /// Whether the ranks handle failures themselves, so that other launchers must not restart them.
+    has_recovery: bool,
 }
 
 impl LocalLauncher {
-    /// Returns the layout of the next attempt, and the endpoint if this launcher has hosted a rendezvous. `held` is the
-    /// endpoint of the `previous` attempt.
+    /// Returns the layout of the next attempt, and the monitor of the other launchers after a rendezvous.
+    /// `disconnected` comes from the monitor of the `previous` attempt.
     ///
     /// # Errors
     /// Returns [`Error::Interrupted`] if `should_stop` ends a rendezvous, or the error of that rendezvous.
     pub(super) fn find_layout(
         &self,
         previous: Option<PreviousAttempt>,
-        held: Option<HeldEndpoint>,
+        disconnected: Option<Disconnected>,
         mut should_stop: impl FnMut() -> bool,
-    ) -> Result<(Layout, Option<HeldEndpoint>)> {
+    ) -> Result<(Layout, Option<PeerMonitor>)> {
         // The second port is higher, because the workers of `dunlin.join` listen above it.
         let ports: [u16; 2] = find_ports()?;
         let Some(rendezvous) = self.rendezvous.clone() else {
             return Ok((self.static_layout(ports, previous), None));
         };
         let (launcher, (sender, receiver)) = (self.clone(), channel());
-        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports, previous, held)));
+        let meet = move || drop(sender.send(launcher.meet(&rendezvous, ports, previous, disconnected)));
         std::thread::Builder::new().spawn(meet).map_err(Error::io("cannot start the rendezvous"))?;
         let (clock, mut log_after) = (Clock::start(), Some(Timeouts::from_env()?.rendezvous_log_delay));
         loop {
             match receiver.recv_timeout(Duration::from_millis(10)) {
-                Ok(layout) => return layout,
+                Ok(outcome) => return outcome.map(|(layout, peers)| (layout, Some(peers))),
                 Err(RecvTimeoutError::Timeout) if !should_stop() => {}
                 Err(_) => {
                     return Err(Error::Interrupted("interrupted while waiting for the other nodes".into()));
@@ -162,21 +146,38 @@ impl LocalLauncher {
         rendezvous: &NodeRendezvous,
         ports: [u16; 2],
         previous: Option<PreviousAttempt>,
-        held: Option<HeldEndpoint>,
-    ) -> Result<(Layout, Option<HeldEndpoint>)> {
-        let &NodeRendezvous { min_nodes, join_timeout, last_call_timeout, .. } = rendezvous;
+        disconnected: Option<Disconnected>,
+    ) -> Result<(Layout, PeerMonitor)> {
         let (clock, endpoint) = (Clock::start(), self.endpoint());
-        let remaining = || join_timeout.saturating_sub(Duration::from_secs(clock.now().seconds() as u64));
-        let last_call = if min_nodes < self.nodes { last_call_timeout } else { Duration::ZERO };
-        let mut last_hosts = held.map(HeldEndpoint::release);
-        let (mut layout, is_host) = loop {
-            let hosts = self.cluster(min_nodes, remaining() + last_call, last_call, last_hosts.take());
-            let obstacle = match self.exchange(last_hosts.insert(hosts), rendezvous, ports, previous) {
-                Ok((nodes, own_index)) => {
-                    let layout = assign_ranks(&nodes, own_index)?;
+        let remaining =
+            || rendezvous.join_timeout.saturating_sub(Duration::from_secs(clock.now().seconds() as u64));
+        let mut last_call = rendezvous.last_call_timeout;
+        if disconnected.as_ref().is_some_and(|disconnected| disconnected.cause == Some(RestartCause::Arrival))
+        {
+            // A node that is still stopping its ranks would miss this rendezvous, and cause another restart.
+            let stop_time = Duration::from_secs_f64(Timeouts::from_env()?.child_exit_grace);
+            last_call = last_call.max(stop_time + 4 * RETRY_DELAY);
+        }
+        let mut hosts = disconnected.map_or_else(|| self.cluster(), |disconnected| disconnected.hosts);
+        let (mut layout, connections) = loop {
+            hosts = Hosts {
+                least: Some(rendezvous.min_nodes),
+                patience: if rendezvous.min_nodes < self.nodes {
+                    remaining() + last_call
+                } else {
+                    remaining()
+                },
+                return_within: last_call,
+                ..hosts.without_members()
+            };
+            let obstacle = match self.exchange(&hosts, rendezvous, ports, previous) {
+                Ok((nodes, connections)) => {
+                    let layout = assign_ranks(&nodes, connections.comm.rank())?;
                     match self.find_obstacle(&nodes, layout.world_size) {
-                        Some(obstacle) => obstacle,
-                        None => break (layout, own_index == 0),
+                        Some(obstacle) => {
+                            connections.comm.close().map_or_else(|error| error.to_string(), |()| obstacle)
+                        }
+                        None => break (layout, connections),
                     }
                 }
                 // A node has failed, or the others have started without this one.
@@ -204,11 +205,7 @@ impl LocalLauncher {
             "dunlin: this is node {node_rank} of {nodes}, with {} of {world_size} ranks",
             self.ranks
         ));
-        if !is_host {
-            return Ok((layout, None));
-        }
-        let hosts = self.cluster(1, join_timeout, Duration::ZERO, last_hosts);
-        Ok((layout, Some(HeldEndpoint { comm: hosts.open()?, hosts })))
+        Ok((layout, PeerMonitor::start(connections)?))
     }
 
     /// Returns the reason why `nodes`, which have `world_size` ranks, must wait for more.
@@ -223,52 +220,46 @@ impl LocalLauncher {
         Some(format!("the nodes have {world_size} ranks, but --min-workers is {min_ranks}"))
     }
 
-    /// Returns a cluster of launchers at the endpoint. It takes over the port if the `previous` one has it.
-    fn cluster(
-        &self,
-        min_nodes: usize,
-        timeout: Duration,
-        last_call: Duration,
-        previous: Option<Hosts>,
-    ) -> Hosts {
+    /// Returns the cluster in which each launcher is one rank.
+    fn cluster(&self) -> Hosts {
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
-        let hosts = Hosts {
-            least: Some(min_nodes),
-            patience: timeout,
-            return_within: last_call,
+        Hosts {
             insecure: token.is_empty(), // A plain `torch.distributed` job has no secret, and its own ports are open.
             token,
+            lost_after: HEARTBEAT_TIMEOUT,
+            goes_on: true,
             knocked: Some(|| {}), // A surplus node waits instead of being rejected.
             ..Hosts::dynamic(self.endpoint(), self.nodes)
-        };
-        previous.iter().fold(hosts, Hosts::with_port_of)
+        }
     }
 
-    /// Returns all nodes of `hosts`, and the index of this one. The launcher that listens at the endpoint comes first.
+    /// Returns all nodes of `hosts`, and the connections to them. The launcher that listens at the endpoint comes first.
     fn exchange(
         &self,
         hosts: &Hosts,
         rendezvous: &NodeRendezvous,
         ports: [u16; 2],
         previous: Option<PreviousAttempt>,
-    ) -> comm::Result<(Vec<Node>, usize)> {
-        let mut comm = hosts.open()?;
+    ) -> comm::Result<(Vec<Node>, Connections)> {
+        let job = format!("--rdzv-id {}", self.run_id.as_deref().unwrap_or("none"));
+        let mut comm = hosts.open_job(&job)?;
         let own_index = comm.rank();
         let address =
             hosts.address_of(own_index).filter(|_| own_index > 0).unwrap_or_else(|| self.endpoint());
         let host = rendezvous.local_addr.as_deref().or(address.rsplit_once(':').map(|(host, _)| host));
         let node = Node {
-            run_id: self.run_id.clone(),
             requested_rank: self.node_rank,
             name: host_name(),
             ranks: self.ranks,
             host: host.unwrap_or_default().trim_matches(['[', ']']).into(),
             ports,
             previous,
+            has_recovery: self.min_ranks.is_some() || self.uses_backend || self.is_built_in_model(),
         };
         let messages = comm.all_gather(Message::new(&node, Buffer::new()))?;
-        comm.close()?;
-        Ok((messages.iter().map(Message::head).collect::<comm::Result<_>>()?, own_index))
+        let nodes: Vec<Node> = messages.iter().map(Message::head).collect::<comm::Result<_>>()?;
+        let restart_together = nodes.iter().all(|node| !node.has_recovery);
+        Ok((nodes, Connections { hosts: hosts.clone(), comm, job, restart_together }))
     }
 }
 
@@ -290,13 +281,6 @@ fn may_be_running(nodes: &[Node]) -> bool {
 /// Nodes are ordered by the rank that they request. Among equals, that host comes first and the others follow by name, so
 /// that the ranks do not depend on the order of arrival.
 fn assign_ranks(nodes: &[Node], own_index: usize) -> Result<Layout> {
-    if let Some(other) = nodes.iter().find(|node| node.run_id != nodes[0].run_id) {
-        let [first, other] = [&nodes[0], other]
-            .map(|node| format!("{:?} on {:?}", node.run_id.as_deref().unwrap_or("none"), node.name));
-        return Err(Error::Usage(format!(
-            "--rdzv-id is {first}, but {other}; give all nodes of a job the same ID, and each job its own endpoint"
-        )));
-    }
     if let Some(node) = nodes.iter().find(|node| !(1..=MAX_LOCAL_RANKS).contains(&node.ranks)) {
         return Err(Error::Usage(format!("the node {:?} reports {} ranks", node.name, node.ranks)));
     }
@@ -323,7 +307,7 @@ mod tests {
 
     fn node(&(name, ranks, requested_rank): &(&str, usize, Option<usize>)) -> Node {
         let (name, host) = (name.into(), name.into());
-        Node { run_id: None, requested_rank, name, ranks, host, ports: [1, 2], previous: None }
+        Node { requested_rank, name, ranks, host, ports: [1, 2], previous: None, has_recovery: false }
     }
 
     /// Returns the node rank, the first rank and the master of nodes with these names, ranks and requested node ranks.
