@@ -131,8 +131,8 @@ pub use scratch_file::{ChunkLocation, Scratch, ScratchFile};
 pub use shuffle::for_each_shuffled;
 pub use shuffle::{shuffle_on_disk, shuffle_rows};
 pub use source_files::{
-    check_overwrite, locate_source, object_versions, oldest_first, selected_files, source_files,
-    to_relative_path,
+    check_object_overwrite, check_overwrite, locate_source, object_versions, oldest_first, selected_files,
+    source_files, to_relative_path,
 };
 pub use spill::{SpillTarget, read_to_disk};
 pub use suggested_fix::Fix;

@@ -65,14 +65,15 @@ pub fn oldest_first(source: &str) -> Option<String> {
     modified(files.first()?).map(|_| files.join("\n"))
 }
 
+/// The files of a run directory that no output may replace.
+const RUN_FILES: [&str; 5] = ["model.safetensors", "model.json", "names.json", "run.json", "events.jsonl"];
+
 /// Checks that writing `path`, the value of `flag`, replaces neither a file of one of the `sources` nor an essential file
 /// of a run directory. It asks for the sources only if `path` exists.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if it would.
 pub fn check_overwrite(flag: &str, path: &Path, sources: impl FnOnce() -> Vec<String>) -> Result<()> {
-    const RUN_FILES: [&str; 5] =
-        ["model.safetensors", "model.json", "names.json", "run.json", "events.jsonl"];
     let Ok(target) = path.canonicalize() else { return Ok(()) };
     let sources = sources();
     let local_sources = sources.iter().flat_map(|source| source.lines()).filter(|line| !is_remote(line));
@@ -101,6 +102,29 @@ pub fn check_overwrite(flag: &str, path: &Path, sources: impl FnOnce() -> Vec<St
         return Ok(());
     };
     Err(Error::Usage(format!("{flag} {}: {problem}; choose another name", path.display())))
+}
+
+/// Works like [`check_overwrite`] for an object in a bucket.
+///
+/// # Errors
+/// Fails like [`check_overwrite`], or if a request fails.
+pub fn check_object_overwrite(flag: &str, url: &str, sources: impl FnOnce() -> Vec<String>) -> Result<()> {
+    let Some(target) = storage::metadata(url)? else { return Ok(()) };
+    let name = Path::new(url).file_name().unwrap_or_default();
+    // An object has several URLs, so it is recognized by its name and version.
+    let is_target =
+        |(input, version): (String, String)| version == target.version && Path::new(&input).ends_with(name);
+    // Reading reports a source that cannot be listed.
+    let selects_target =
+        |source: &str| object_versions(source).unwrap_or_default().into_iter().any(is_target);
+    let problem = if sources().iter().flat_map(|source| source.lines()).any(selects_target) {
+        "this is an input file"
+    } else if RUN_FILES.iter().any(|file| name == *file) {
+        "this file may belong to a run"
+    } else {
+        return Ok(());
+    };
+    Err(Error::Usage(format!("{flag} {url}: {problem}; choose another name")))
 }
 
 /// Returns a `source` that was given in the working directory `original`, for use in the current one. A relative path or

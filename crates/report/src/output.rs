@@ -1,11 +1,13 @@
-//! The destination of predictions and recommendations: standard output, or a text or Parquet file.
+//! The destination of predictions and recommendations: standard output, or a text or Parquet file, which may be in a
+//! bucket.
 
 use crate::format::plural;
 use arrow_array::{ArrayRef, RecordBatch};
 use dunlin::data::distributed::Group;
-use dunlin::data::{check_overwrite, is_altered_in_table, table_cell};
+use dunlin::data::{check_object_overwrite, check_overwrite, is_altered_in_table, table_cell};
 use dunlin::{Error, Result};
-use dunlin_os::fs::OutputFile;
+use dunlin_os::fs::{OutputFile, create_unlinked, scratch_dir, scratch_path};
+use dunlin_store::Store;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
@@ -30,25 +32,36 @@ fn has_extension(path: &Path, expected: &str) -> bool {
 /// Checks that results can be written to `path`, the value of `--output`, without replacing a file of the `inputs`.
 ///
 /// # Errors
-/// Returns [`Error::Usage`] with the reason.
+/// Returns [`Error::Usage`] with the reason, or the error of a request to a bucket.
 pub fn check_path(path: &Path, inputs: impl FnOnce() -> Vec<String>, is_json: bool) -> Result<()> {
-    dunlin::util::location::require_local(path)?;
-    check_overwrite("--output", path, inputs)?;
+    dunlin::util::location::reject_unsupported_url(path)?;
+    let (store, text) = (Store::open(path)?, path.to_string_lossy());
+    let (is_directory, has_parent) = if store.local_dir().is_some() {
+        check_overwrite("--output", path, inputs)?;
+        (path.is_dir(), path.parent().is_none_or(|parent| parent == "" || parent.is_dir()))
+    } else {
+        // Listing also reports a missing bucket and wrong credentials.
+        let is_prefix = !store.list("")?.is_empty() || text.ends_with('/') || text.matches('/').count() < 3;
+        if !is_prefix {
+            check_object_overwrite("--output", &text, inputs)?;
+        }
+        (is_prefix, true)
+    };
     let ends_in = |extensions: &[&str]| extensions.iter().any(|extension| has_extension(path, extension));
-    let problem = match path.parent() {
-        _ if is_json && ends_in(&["parquet", "csv"]) => {
-            "--json cannot be written as Parquet or CSV; omit it, or choose another name"
-        }
-        _ if !is_json && ends_in(&["json", "jsonl", "ndjson"]) => {
-            "add --json to write one JSON object per line, or choose a name that ends in .tsv, .csv or .parquet"
-        }
-        _ if ends_in(UNSUPPORTED_EXTENSIONS) => {
-            "files with this extension cannot be written; choose a name that ends in .tsv, .csv or .parquet"
-        }
-        _ if path == Path::new("-") => "omit the flag to write to standard output",
-        _ if path.is_dir() => "this is a directory; name a file",
-        Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
-        _ => return Ok(()),
+    let problem = if is_json && ends_in(&["parquet", "csv"]) {
+        "--json cannot be written as Parquet or CSV; omit it, or choose another name"
+    } else if !is_json && ends_in(&["json", "jsonl", "ndjson"]) {
+        "add --json to write one JSON object per line, or choose a name that ends in .tsv, .csv or .parquet"
+    } else if ends_in(UNSUPPORTED_EXTENSIONS) {
+        "files with this extension cannot be written; choose a name that ends in .tsv, .csv or .parquet"
+    } else if path == "-" {
+        "omit the flag to write to standard output"
+    } else if is_directory {
+        "this is a directory; name a file"
+    } else if !has_parent {
+        "its directory does not exist"
+    } else {
+        return Ok(());
     };
     Err(Error::Usage(format!("--output {}: {problem}", path.display())))
 }
@@ -82,13 +95,22 @@ impl Output<'_> {
             let mut stdout = std::io::stdout().lock();
             return Output::text(&mut stdout, separator, "cannot write to standard output").finish(write);
         };
-        let context = &format!("cannot write {}", path.display());
-        let write = |file: &mut File| match is_parquet {
+        let write = |file: &mut File, context: &str| match is_parquet {
             true => Output::parquet(Some(file), context).finish(write),
             false => Output::text(file, separator, context).finish(write),
         };
+        let store = Store::open(path)?;
+        if store.local_dir().is_none() {
+            // An upload may have to start again, so it needs the whole file.
+            let scratch = scratch_path(&scratch_dir(), "output");
+            let context = &format!("cannot write the temporary file {} for {store}", scratch.display());
+            let mut file = create_unlinked(&scratch).map_err(Error::io(context))?;
+            let warning = write(&mut file, context)?;
+            return store.upload_open_file("", &file, &scratch).map(|()| warning);
+        }
+        let context = &format!("cannot write {}", path.display());
         let mut file = OutputFile::create(path).map_err(Error::io(context))?;
-        let warning = write(file.file())?;
+        let warning = write(file.file(), context)?;
         file.commit().map(|()| warning).map_err(Error::io(context))
     }
 

@@ -80,7 +80,7 @@ impl Store {
         // The message omits the URL, whose query could be a shared access signature.
         if url.contains('?') {
             return Err(Error::Usage(
-                "the URL of a run must not contain '?'; pass credentials in environment variables".into(),
+                "the URL of a run or an output must not contain '?'; pass credentials in environment variables".into(),
             ));
         }
         Bucket::open(url)?;
@@ -170,7 +170,14 @@ impl Store {
     /// # Errors
     /// Returns the errors of [`Store::upload`].
     pub fn upload_file(&self, key: &str, source: &Path) -> Result<()> {
-        let file = File::open(source).map_err(local::cannot("read", source))?;
+        self.upload_open_file(key, &File::open(source).map_err(local::cannot("read", source))?, source)
+    }
+
+    /// Works like [`Store::upload_file`] for a `file` that was opened as `source`, and may have been unlinked since.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::upload`].
+    pub fn upload_open_file(&self, key: &str, file: &File, source: &Path) -> Result<()> {
         let size = file.metadata().map_err(local::cannot("read", source))?.len();
         self.upload(key, size, |offset, length| {
             let mut part = vec![0; length];

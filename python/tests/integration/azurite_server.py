@@ -33,20 +33,29 @@ class Server:
         monkeypatch.setenv("SSL_CERT_FILE", str(self._certificate))
 
     def put(self, path, body=b""):
-        """Creates a container or a blob, with Shared Key authorization. Returns whether that succeeded."""
+        """Creates a container or a blob. Returns whether that succeeded."""
+        return self._request("PUT", path, body)[0] == 201
+
+    def get(self, path):
+        """Returns the contents of a blob."""
+        return self._request("GET", path, b"")[1]
+
+    def _request(self, method, path, body):
+        """Sends a request with Shared Key authorization, and returns the HTTP status and the response."""
         path, is_container = quote(f"/{ACCOUNT}{path}"), path.count("/") == 1
         headers = {"x-ms-blob-type": "BlockBlob", "x-ms-date": formatdate(usegmt=True), "x-ms-version": "2021-08-06"}
-        lines = ["PUT", "", "", str(len(body) or ""), *[""] * 8, *map(":".join, headers.items()), f"/{ACCOUNT}{path}"]
+        lines = [method, "", "", str(len(body) or ""), *[""] * 8, *map(":".join, headers.items()), f"/{ACCOUNT}{path}"]
         signed = "\n".join(lines + ["restype:container"] * is_container)
         signature = base64.b64encode(hmac.digest(base64.b64decode(KEY), signed.encode(), "sha256")).decode()
         headers["authorization"] = f"SharedKey {ACCOUNT}:{signature}"
         context = ssl.create_default_context(cafile=self._certificate)
         with contextlib.closing(HTTPSConnection("127.0.0.1", self._port, timeout=30, context=context)) as connection:
             try:
-                connection.request("PUT", path + "?restype=container" * is_container, body, headers)
-                return connection.getresponse().status == 201
+                connection.request(method, path + "?restype=container" * is_container, body, headers)
+                response = connection.getresponse()
+                return response.status, response.read()
             except ConnectionError:
-                return False
+                return None, b""
 
 
 @contextlib.contextmanager

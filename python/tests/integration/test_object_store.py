@@ -32,6 +32,7 @@ class Store:
     #: Another scheme for the same store.
     alias: str
     put: Callable[[str, bytes], bool]
+    get: Callable[[str], bytes]
     use_only: Callable[[pytest.MonkeyPatch], None]
     secret_variable: str
     #: The server's error code for a wrong secret.
@@ -62,7 +63,13 @@ def store(request, tmp_path_factory):
         if request.param == "azurite":
             with azurite_server.serve(home, port) as server:
                 yield Store(
-                    "az", "abfs", server.put, server.use_only, "AZURE_STORAGE_ACCOUNT_KEY", "AuthorizationFailure"
+                    "az",
+                    "abfs",
+                    server.put,
+                    server.get,
+                    server.use_only,
+                    "AZURE_STORAGE_ACCOUNT_KEY",
+                    "AuthorizationFailure",
                 )
             return
         with minio_server.serve(shutil.which("minio"), home, port) as address:
@@ -70,8 +77,11 @@ def store(request, tmp_path_factory):
             def put(path, contents):
                 return minio_server.put(address, path, contents) == 200
 
+            def get(path):
+                return minio_server.request(address, "GET", path)[1]
+
             use_only = partial(minio_server.use_only, address)
-            yield Store("s3", "s3a", put, use_only, "AWS_SECRET_ACCESS_KEY", "SignatureDoesNotMatch")
+            yield Store("s3", "s3a", put, get, use_only, "AWS_SECRET_ACCESS_KEY", "SignatureDoesNotMatch")
 
 
 @pytest.fixture(autouse=True)
@@ -140,6 +150,27 @@ def test_python_reads_the_current_version_also_after_fork(store):
     check()
     child.join(60)
     assert child.exitcode == 0
+
+
+def test_predictions_are_written_to_the_bucket_but_replace_no_input(store):
+    bucket = f"{store.scheme}://data"
+    store.add("rows/a.csv", table(0, 120_000))
+    cli(*TRAIN, "--train", f"{bucket}/rows", "--out", "run")
+    predict = ["predict", "run", "rows", "--id-columns", "a,b,c,d,y", "--output"]
+    ranks = ["run", "-n", "2", "--", "dunlin"]
+    for name in ("scores.csv", "scores.parquet"):
+        cli(*predict, name)
+        cli(*predict, f"{bucket}/out/{name}")
+        cli(*ranks, *predict, f"{bucket}/out/{name}", "--cluster", "env")  # This replaces the first.
+        assert store.get(f"/data/out/{name}") == Path(name).read_bytes()
+    assert Path("scores.csv").stat().st_size > 8 << 20  # It needs a multipart upload.
+    for url, problem in [
+        (f"{store.alias}://data/rows/a.csv", "this is an input file"),
+        (f"{bucket}/rows", "this is a directory"),
+        (f"{bucket}/new/", "this is a directory"),
+        (f"{store.scheme}://absent/scores.csv", "the bucket does not exist"),
+    ]:
+        assert problem in cli(*predict, url, status=2)
 
 
 def test_errors_name_the_url_and_the_fix(store, monkeypatch):

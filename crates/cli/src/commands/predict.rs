@@ -34,7 +34,7 @@ pub(crate) struct Predict {
     /// Input columns to copy to the output, by name or zero-based position
     #[arg(long, value_delimiter = ',', value_name = "A,B,...")]
     id_columns: Vec<String>,
-    /// Write to this file, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
+    /// Write to this file or URL, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]

@@ -49,7 +49,7 @@ pub(crate) struct Recommend {
     /// Print one JSON object per user
     #[arg(long)]
     json: bool,
-    /// Write to this file, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
+    /// Write to this file or URL, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
