@@ -9,8 +9,9 @@
 //! working set of columns.
 //!
 //! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
-//! chooses the penalty.
+//! chooses the penalty. With ZᵀZ, `active_set` finishes the fits of the cross-validation on which conjugate gradients are slow.
 
+mod active_set;
 mod columns;
 mod fit;
 mod objective;
@@ -26,6 +27,7 @@ use super::settings::LassoSettings;
 use super::{
     COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, LAMBDAS_SOLVED, Lasso, Local, PATH, STATE,
 };
+use active_set::ActiveSet;
 use columns::{Column, UsedColumns};
 use dunlin::algorithm::{Plan, Survey};
 use dunlin::table::{Replica, Type};
@@ -86,8 +88,8 @@ impl Selection {
         let Selection { lambda, rmse, .. } = self;
         self.has_unconverged_folds.then(|| {
             format!(
-                "the cross-validation did not converge at lambda {lambda:.2e}, so cv_rmse {rmse:.3e} is too high and another \
-                 lambda may be better; if some columns are nearly identical, such as start and end times, replace one of \
+                "the cross-validation did not converge at or near lambda {lambda:.2e}, so cv_rmse {rmse:.3e} may be too high and \
+                 another lambda may be better; if some columns are nearly identical, such as start and end times, replace one of \
                  them with their difference, or measure the error with --validation"
             )
         })
@@ -139,10 +141,13 @@ impl Cg<'_> {
         Plan { rounds: 2, in_parts: true, ..Plan::new(tables) }
     }
 
-    /// See [`Algorithm::working_bytes`]. A clock works on a copy of the search, and on vectors for each fit.
+    /// See [`Algorithm::working_bytes`]. A clock works on a copy of the search, on vectors for each fit and, to
+    /// cross-validate on Gram matrices, on a triangular factor for each fit.
     pub(super) fn working_bytes(&self) -> usize {
         let width = self.model.width;
-        size_of::<f64>() * (Search::length(width, self.fits()) + width * (3 * self.fits() + WORKING_VECTORS))
+        let factor = if self.stores_grams() && self.settings.selects_penalty() { width / 2 } else { 0 };
+        let vectors = (3 + factor) * self.fits() + WORKING_VECTORS;
+        size_of::<f64>() * (Search::length(width, self.fits()) + width * vectors)
     }
 
     fn columns(&self, params: &Params) -> Arc<UsedColumns> {
@@ -241,7 +246,11 @@ impl Cg<'_> {
             );
         }
         if self.stores_grams() {
+            let grams = params.table::<f64>(GRAMS);
+            let mut solvers: Vec<_> =
+                (0..self.fits()).map(|fit| ActiveSet::new(self.model.isa, &grams, fit)).collect();
             for _ in 0..GRAM_ITERATIONS {
+                search.finish_slow_fits(&problem, &mut solvers);
                 let products =
                     products::multiply_grams(self.model.isa, params.table(GRAMS), &search.requests());
                 search.advance(problem, &products)?;

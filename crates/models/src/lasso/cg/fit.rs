@@ -28,6 +28,8 @@ const MAX_COARSE_PRODUCTS: usize = 300;
 /// the penalty, or once the result of [`Fit::correlation`] for every column is at most `COARSE_CORRELATION`.
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
+/// The replacement for `COARSE_CORRELATION` if a fit [resolves differences](Objective::resolves_differences).
+pub(super) const ROUNDING_CORRELATION: f64 = 1e-6;
 /// The number of products after which proximal steps give way to conjugate gradients, which suit correlated columns better.
 const MAX_PROXIMAL_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
 /// The number of products after which a fit of the cross-validation counts as stalled; see [`Fit::is_stalled`].
@@ -93,10 +95,10 @@ enum Pending {
 pub(super) struct Fit {
     pub(super) weights: Vec<f64>,
     /// The gradient of the loss, without the penalty.
-    gradient: Vec<f64>,
+    pub(super) gradient: Vec<f64>,
     direction: Vec<f64>,
     /// The mean of each column of Z over the training rows; zero without an intercept.
-    means: Vec<f64>,
+    pub(super) means: Vec<f64>,
     phase: Phase,
     product_count: usize,
     projection_count: usize,
@@ -110,8 +112,8 @@ pub(super) struct Fit {
     pub(super) train_error: f64,
     /// The weighted sum of squared errors on the held-out rows.
     pub(super) held_out_squared_error: f64,
-    /// For the fit on all rows, the relative gap of the final fit. For a fold, the objective that it reached at the best λ.
-    /// They share a field to preserve the checkpoint format.
+    /// For the fit on all rows, the relative gap of the final fit. For a fold, the objective that it reached at the best λ, or
+    /// `f64::MAX` if it ran out of products at a λ that may be the best. They share a field to preserve the checkpoint format.
     pub(super) progress: f64,
     /// The last product, divided by `total_weight`. This and the next field are used only within a clock.
     #[serde(skip)]
@@ -161,6 +163,16 @@ impl Fit {
 
     pub(super) fn is_idle(&self) -> bool {
         self.phase == Phase::Idle && !self.needs_totals()
+    }
+
+    /// Returns whether the fit is still taking steps after this number of `products`.
+    pub(super) fn is_minimizing_after(&self, products: usize) -> bool {
+        matches!(self.phase, Phase::Step | Phase::Project) && self.product_count >= products
+    }
+
+    /// Returns whether the fit has used all the products that the cross-validation allows for one λ.
+    pub(super) fn is_out_of_products(&self) -> bool {
+        self.product_count >= MAX_COARSE_PRODUCTS
     }
 
     pub(super) fn needs_totals(&self) -> bool {
@@ -532,9 +544,11 @@ impl Fit {
                 self.progress <= tolerance
             }
             None => {
+                let min_correlation =
+                    if objective.resolves_differences { ROUNDING_CORRELATION } else { COARSE_CORRELATION };
                 nonzero_norm + zero_norm <= COARSE_GRADIENT.powi(2) * penalty_norm
-                    || correlation <= COARSE_CORRELATION
-                    || self.product_count >= MAX_COARSE_PRODUCTS
+                    || correlation <= min_correlation
+                    || self.is_out_of_products()
             }
         };
         if has_converged {
@@ -580,15 +594,15 @@ impl Fit {
         }
     }
 
-    /// Returns the correlation coefficient between a column and the residual. With a tolerance, it is scaled so that
-    /// 1e-6 is about the correlation caused by rounding the column to single precision.
-    fn correlation(&self, objective: &Objective, column: &Column, subgradient: f64) -> f64 {
+    /// Returns the correlation coefficient between a column and the residual. With a tolerance or to resolve differences, it is
+    /// scaled so that [`ROUNDING_CORRELATION`] is about the correlation caused by rounding the column to single precision.
+    pub(super) fn correlation(&self, objective: &Objective, column: &Column, subgradient: f64) -> f64 {
         if subgradient.abs() <= ROUNDING_THRESHOLD * column.std_dev * self.target_std_dev {
             return 0.0;
         }
-        let unit = match objective.tolerance {
-            Some(_) => 0.1 * (column.rms / column.std_dev).min(100.0) / (objective.rows as f64).sqrt(),
-            None => 1.0,
+        let unit = match objective.tolerance.is_some() || objective.resolves_differences {
+            true => 0.1 * (column.rms / column.std_dev).min(100.0) / (objective.rows as f64).sqrt(),
+            false => 1.0,
         };
         subgradient.abs() / (column.std_dev * self.train_error.sqrt() * unit)
     }

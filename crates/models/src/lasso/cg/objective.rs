@@ -27,6 +27,9 @@ pub(super) struct Objective<'a> {
     pub(super) is_wide: bool,
     /// The relative gap at which a fit stops. `None` selects the coarse stopping rule of cross-validation.
     pub(super) tolerance: Option<f64>,
+    /// Whether the coarse rule must not ignore small correlations with the residual. Those of nearly identical columns are small
+    /// even if their difference predicts the target.
+    pub(super) resolves_differences: bool,
 }
 
 impl Objective<'_> {

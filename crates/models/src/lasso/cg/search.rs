@@ -7,6 +7,7 @@
 //! Without Gram matrices, a sequence ends once the held-out error rises. The error falls again at a much smaller λ if the
 //! difference of two nearly identical columns predicts the target, so the search finally *probes* the smallest λ.
 
+use super::active_set::ActiveSet;
 use super::columns::{Column, UsedColumns, expand, gather, scatter};
 use super::fit::{Fit, Part, Request};
 use super::objective::{Objective, ProductSource};
@@ -23,6 +24,11 @@ const MIN_FOLD_SHARE: f64 = 1e-12;
 /// The ratio of consecutive λs. The error of ridge regression changes more slowly with λ.
 const LASSO_RATIO: f64 = 0.75;
 const RIDGE_RATIO: f64 = 0.6;
+/// With Gram matrices, the ratio is `NEGLIGIBLE_RATIO` while the standardized λ is below `SMALL_PENALTY` and the penalty is below
+/// `NEGLIGIBLE_PENALTY` times the training error. Such λs matter only once they admit a difference of nearly identical columns.
+const NEGLIGIBLE_RATIO: f64 = 0.1;
+const SMALL_PENALTY: f64 = 1e-4;
+const NEGLIGIBLE_PENALTY: f64 = 1e-3;
 /// The first λ of ridge regression, relative to the total variance of the scaled columns.
 const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
@@ -50,6 +56,8 @@ const PROBE_ERROR_RATIO: f64 = 0.95;
 /// The folds count as unconverged if their objective exceeds that of the final fit by this fraction of the final objective
 /// and of half the held-out error. That inflates the held-out RMSE by about half this fraction.
 const MAX_FOLD_EXCESS: f64 = 0.02;
+/// A λ whose folds ran out of products may be the best one if its held-out error is below this multiple of the lowest.
+const CONTENDER_ERROR_RATIO: f64 = 1.1;
 
 /// The settings and statistics that stay fixed during a run.
 #[derive(Clone, Copy)]
@@ -88,6 +96,7 @@ impl Problem<'_> {
             rows: self.rows,
             is_wide: self.column_count >= self.rows,
             tolerance: None,
+            resolves_differences: false,
         }
     }
 }
@@ -228,7 +237,8 @@ impl Search {
         if self.is_penalty_final() { self.fits[0].progress } else { 1.0 }
     }
 
-    /// Returns whether the folds stopped far from their optima at the best λ, given the `objective` of the best model.
+    /// Returns whether the folds stopped far from their optima at the best λ, given the `objective` of the best model, or ran out
+    /// of products at a λ that may be the best.
     ///
     /// Every row is in the same number of folds' fits, so their mean objective equals `objective` at the best model, and is lower
     /// at their optima. A higher one therefore proves that they did not converge.
@@ -255,6 +265,17 @@ impl Search {
         self.fits[1..].iter_mut().zip(errors).for_each(|(fit, error)| fit.held_out_squared_error = error);
         self.stage = Stage::CrossValidate;
         self.finish_lambda(problem, &self.totals(problem));
+    }
+
+    /// Lets each fit's exact solver finish it if the cross-validation is slow at the current λ.
+    pub(super) fn finish_slow_fits(&mut self, problem: &Problem, solvers: &mut [ActiveSet]) {
+        if self.stage == Stage::CrossValidate {
+            let objective = self.objective(problem);
+            self.fits
+                .iter_mut()
+                .zip(solvers)
+                .for_each(|(fit, solver)| solver.finish_if_slow(fit, &objective));
+        }
     }
 
     /// Returns the vector that each fit needs multiplied.
@@ -290,7 +311,9 @@ impl Search {
 
     fn objective<'a>(&self, problem: &'a Problem) -> Objective<'a> {
         let tolerance = self.is_penalty_final().then_some(problem.settings.tolerance);
-        Objective { tolerance, ..problem.objective(self.scaling, self.lambda) }
+        // Elsewhere, this accuracy would cost passes over the data for every λ.
+        let resolves_differences = problem.source == ProductSource::Grams || self.stage == Stage::Probe;
+        Objective { tolerance, resolves_differences, ..problem.objective(self.scaling, self.lambda) }
     }
 
     pub(super) fn are_fits_idle(&self) -> bool {
@@ -429,11 +452,14 @@ impl Search {
         if is_first || error < self.best.held_out_error {
             self.select_lambda(solutions, error);
         }
+        if error < CONTENDER_ERROR_RATIO * self.best.held_out_error {
+            let unconverged = self.fits[1..].iter_mut().filter(|fit| fit.is_out_of_products());
+            unconverged.for_each(|fit| fit.progress = f64::MAX);
+        }
         self.lambdas_since_min = if error < self.min_error { 0 } else { self.lambdas_since_min + 1 };
         self.min_error = self.min_error.min(error);
         if !self.ends_sequence(problem, solution, error) {
-            let ratio = if problem.settings.l1_ratio > 0.0 { LASSO_RATIO } else { RIDGE_RATIO };
-            self.start_lambda(ratio * self.lambda);
+            self.start_lambda(self.lambda_ratio(problem, solution) * self.lambda);
         } else if self.scaling + 1 < problem.scalings().len() {
             let zeros = vec![0.0; problem.columns.len()];
             self.fits.iter_mut().for_each(|fit| fit.reset(&zeros));
@@ -444,6 +470,21 @@ impl Search {
             self.fits.iter_mut().for_each(Fit::continue_stalled);
         } else {
             self.restore_best();
+        }
+    }
+
+    /// Returns the ratio of the next λ to the current one.
+    fn lambda_ratio(&self, problem: &Problem, solution: &Totals) -> f64 {
+        let (Penalty { l1, l2 }, min) = (self.objective(problem).penalty, self.min_penalty(solution));
+        let Totals { sums: [_, _, _, penalty, ..], .. } = *solution;
+        let is_small = (l1 / min.l1).max(l2 / min.l2) < SMALL_PENALTY / MIN_PENALTY;
+        let is_negligible = is_small && penalty < NEGLIGIBLE_PENALTY * self.fits[0].train_error;
+        if is_negligible && problem.source == ProductSource::Grams {
+            NEGLIGIBLE_RATIO
+        } else if problem.settings.l1_ratio > 0.0 {
+            LASSO_RATIO
+        } else {
+            RIDGE_RATIO
         }
     }
 

@@ -55,6 +55,16 @@ fn polynomial() -> Rows {
     (0..300).map(row).collect()
 }
 
+/// Works like [`polynomial`] with a faster sine, and with too many powers per row for a probe.
+fn short_polynomial() -> Rows {
+    let mut rng = stream(1, "lasso polynomial", &[]);
+    let row = |index: i32| {
+        let x = f64::from(index) / 59.0;
+        ((1..=32).map(|power| x.powi(power) as f32).collect(), (15.0 * x).sin() + 0.1 * NOISE * rng.normal())
+    };
+    (0..60).map(row).collect()
+}
+
 /// Trains on two lanes, with empty columns that pad the `rows` to `width`.
 fn train(rows: &Rows, width: usize, settings: &[(&str, Value)], workers: usize) -> Trained {
     let mut text = String::new();
@@ -94,6 +104,43 @@ fn folds_converge_with_positive_coefficients() {
 }
 
 #[test]
+fn folds_converge_on_many_pairs_with_gram_matrices() {
+    let differences: Vec<f64> = (0..20).map(|pair| 0.1 * 0.7f64.powi(pair)).collect();
+    for positive in [false, true] {
+        assert_reaches_the_noise(&differences, WIDTHS[0], positive);
+    }
+}
+
+#[test]
+fn folds_converge_on_polynomial_features_with_gram_matrices() {
+    for l1_ratio in [1.0, 0.5, 0.0] {
+        let trained = train(&polynomial(), WIDTHS[0], &[("l1_ratio", l1_ratio.into())], 1);
+        assert!(trained.cv_rmse < 0.105 * NOISE && trained.warnings.is_empty(), "{l1_ratio}: {trained:?}");
+    }
+}
+
+#[test]
+fn the_exact_solver_is_bitwise_identical_on_any_number_of_workers() {
+    let trained = train(&short_polynomial(), WIDTHS[0], &[], 1);
+    assert!(trained.cv_rmse < 0.5 * NOISE, "{trained:?}");
+    assert_eq!(trained, train(&short_polynomial(), WIDTHS[0], &[], 2));
+}
+
+/// The difference is that of start and end times whose durations are a few minutes in six months.
+#[test]
+fn a_difference_is_found_although_its_columns_are_almost_uncorrelated_with_the_residual() {
+    let rows: Rows = pairs(&[1e-5], false)
+        .into_iter()
+        .map(|(values, target)| (values[OTHER_COLUMNS..].to_vec(), target))
+        .collect();
+    for width in WIDTHS {
+        // The omitted first column is noise with the same variance as the difference's effect.
+        let trained = train(&rows, width, &[], 1);
+        assert!(trained.cv_rmse < 1.1 && trained.warnings.is_empty(), "width {width}: {trained:?}");
+    }
+}
+
+#[test]
 fn the_probe_continues_until_several_pairs_have_converged() {
     assert_reaches_the_noise(&[1e-2, 3e-3, 1e-3], WIDTHS[1], false);
 }
@@ -121,19 +168,13 @@ fn assert_warns(rows: &Rows, noise: f64, width: usize, settings: &[(&str, Value)
 }
 
 #[test]
-fn unconverged_folds_cause_a_warning_with_gram_matrices() {
-    let differences: Vec<f64> = (0..20).map(|pair| 0.1 * 0.7f64.powi(pair)).collect();
-    assert_warns(&pairs(&differences, true), NOISE, WIDTHS[0], &[("positive", true.into())]);
-}
-
-#[test]
 fn unconverged_folds_cause_a_warning_without_gram_matrices() {
-    WIDTHS[1..].iter().for_each(|width| assert_warns(&polynomial(), 0.1 * NOISE, *width, &[]));
+    WIDTHS[1..].iter().for_each(|width| assert_warns(&short_polynomial(), 0.1 * NOISE, *width, &[]));
 }
 
 #[test]
 fn unconverged_folds_cause_a_warning_before_another_solver() {
-    assert_warns(&polynomial(), 0.1 * NOISE, WIDTHS[1], &[("solver", "workingset".into())]);
+    assert_warns(&short_polynomial(), 0.1 * NOISE, WIDTHS[1], &[("solver", "workingset".into())]);
 }
 
 #[test]
