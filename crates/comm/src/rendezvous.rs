@@ -23,6 +23,8 @@ mod peer_credentials;
 pub mod processes;
 mod state;
 
+pub use handshake::rejection_reason;
+
 use crate::connection::Connection;
 use crate::error::unreported_failure;
 use crate::failure_detector::{AbortPolicy, DetectorState, HeartbeatThread, HeartbeatTimeout};

@@ -134,13 +134,27 @@ fn c10d_stops_waiting_for_a_restart_when_the_job_succeeds() {
 }
 
 #[test]
+fn c10d_does_not_restart_a_job_with_a_node_of_the_next_one() {
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("2") + " -n 1 --max-restarts 1 --rdzv-conf join_timeout=3");
+    let fails_to_save = format!("test $RANK = 1 || {{ {AWAITS_DONE}; echo saving; exit 9; }}");
+    let [saving, finished] =
+        [0, 1].map(|node| start(&dir, &format!("{flags} --node-rank {node}"), &fails_to_save));
+    finished.wait().assert_exit(0);
+    let next = start(&dir, &flags, "echo next");
+    dir.write("done", "");
+    assert_eq!(saving.wait().assert_exit(9).out, "saving\n");
+    assert_eq!(next.wait().assert_exit(1).out, "");
+}
+
+#[test]
 fn c10d_starts_a_second_job_only_after_the_first() {
     let (dir, flags) =
         (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0 -n 1 --min-workers 1");
     let mut first = start(&dir, &flags, &format!("echo started >&2; {AWAITS_DONE}"));
     first.wait_for_stderr("started");
     let mut second = start(&dir, &flags, "ls done");
-    second.wait_for_stderr("waiting for the other nodes");
+    second.wait_for_stderr("same_command=false");
     dir.write("done", "");
     first.wait().assert_exit(0);
     assert_eq!(second.wait().assert_exit(0).out, "done\n");
@@ -159,7 +173,10 @@ fn c10d_restarts_all_nodes_when_one_of_the_same_job_arrives() {
     let start = |id| start(&dir, &format!("{flags} --rdzv-id {id}"), &reports_and_waits());
     let mut first_nodes = [start("a"), start("a")];
     first_nodes.iter_mut().for_each(|node| node.wait_for_stderr("0/2"));
-    assert_contains(&start("b").wait().assert_exit(1).err, r#"it runs the job "--rdzv-id b""#);
+    let mut stray = start("b");
+    stray.wait_for_stderr(r#"it runs the job "--rdzv-id b"#);
+    stray.signal(Signal::TERM);
+    stray.wait().assert_exit(3);
     let mut late = start("a");
     first_nodes.iter_mut().chain([&mut late]).for_each(|node| node.wait_for_stderr("0/3"));
     dir.write("done", "");
@@ -169,7 +186,8 @@ fn c10d_restarts_all_nodes_when_one_of_the_same_job_arrives() {
 
 #[test]
 fn c10d_restarts_ranks_that_wait_for_a_failed_node() {
-    let (dir, flags) = (TestDir::new(), c10d_flags("2") + " -n 1 --max-restarts 1");
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("2") + " -n 1 --max-restarts 1 --rdzv-conf same_command=false");
     let mut waiting = start(&dir, &flags, &reports_and_waits());
     let fails_once = "until test -e fail; do sleep 0.05; done; test $TORCHELASTIC_RESTART_COUNT = 1";
     let failing = start(&dir, &flags, fails_once);
@@ -182,8 +200,19 @@ fn c10d_restarts_ranks_that_wait_for_a_failed_node() {
 }
 
 #[test]
+fn c10d_reports_a_failed_node_but_stops_no_ranks_without_a_restart() {
+    let (dir, flags) = (TestDir::new(), c10d_flags("2") + " -n 1 --rdzv-conf same_command=false");
+    let mut waiting = start(&dir, &flags, &format!("touch started; {}", reports_and_waits()));
+    start(&dir, &flags, "until test -e started; do sleep 0.05; done; exit 9").wait().assert_exit(9);
+    waiting.wait_for_stderr("another node has failed; the ranks may wait");
+    dir.write("done", "");
+    waiting.wait().assert_exit(0);
+}
+
+#[test]
 fn c10d_lets_a_finishing_job_end_before_a_node_that_arrives() {
-    let (dir, flags) = (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0");
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0,same_command=false");
     let script = format!(
         "test $RANK = 0 || {{ echo $$ >finished; exit; }}; until test -s finished && ! kill -0 $(cat finished); do sleep 0.05; done; {}",
         reports_and_waits()
@@ -194,7 +223,9 @@ fn c10d_lets_a_finishing_job_end_before_a_node_that_arrives() {
     late.wait_for_stderr("waiting for the other nodes");
     dir.write("done", "");
     assert_eq!(saving.wait().assert_exit(0).out, "0/2\n");
-    assert_eq!(late.wait().assert_exit(0).out, "done\n");
+    let late = late.wait().assert_exit(0);
+    assert_eq!(late.out, "done\n");
+    assert_contains(&late.err, "the job has finished without this node");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::time::Clock;
 use crate::tls::TlsSession;
 use crate::wire::{Frame, HEADER_BYTES, Header, Kind, decode};
 use crate::{Buffer, Error, Result};
+pub use client::rejection_reason;
 pub(crate) use client::{connect, receive_welcome};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::{Shutdown, shutdown};

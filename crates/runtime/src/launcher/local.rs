@@ -226,14 +226,19 @@ impl LocalLauncher {
         }
     }
 
-    /// Returns the reason for which the local ranks must follow the other nodes into a restart, if they must.
-    fn restart_reason(&self, attempt: &Attempt) -> Option<&'static str> {
-        match attempt.peers?.restart_cause()? {
-            RestartCause::Arrival => Some("a node has arrived"),
-            RestartCause::Failure => {
-                (attempt.restarts < self.max_restarts).then_some("another node has failed")
-            }
-        }
+    /// Logs why the other nodes have left `attempt`, and returns whether the local ranks must stop for a restart.
+    fn follows_restart(&self, cause: RestartCause, attempt: &Attempt) -> bool {
+        let (reason, follows) = match cause {
+            RestartCause::Arrival => ("a node has arrived", true),
+            RestartCause::Failure => ("another node has failed", attempt.restarts < self.max_restarts),
+        };
+        let consequence = if follows {
+            "stopping the ranks for a restart"
+        } else {
+            "the ranks may wait for it until their timeout"
+        };
+        log_line(&format!("dunlin: {reason}; {consequence}"));
+        follows
     }
 
     /// Starts the local ranks, and waits for them. Returns the exit code, and whether a local failure has ended the job on all nodes.
@@ -248,7 +253,7 @@ impl LocalLauncher {
         let (mut successes, mut succeeded_at, mut finished_at) = (0, None, None);
         let reports = Reports::new(has_failover)?;
         let mut leader = LeaderTracker::new(local_ranks.clone(), has_failover.then_some(&reports));
-        let mut startup = StartupMonitor::default();
+        let (mut startup, mut has_seen_cause) = (StartupMonitor::default(), false);
         // The ranks that may have missed the end of the run, such as late replacements.
         let mut late_ranks = BTreeSet::new();
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
@@ -323,8 +328,10 @@ impl LocalLauncher {
                 }
             }
             let is_training = failure.is_none() && succeeded_at.is_none() && !requests.is_stopping();
-            if let Some(reason) = self.restart_reason(attempt).filter(|_| is_training) {
-                log_line(&format!("dunlin: {reason}; stopping the ranks for a restart"));
+            let cause =
+                attempt.peers.and_then(PeerMonitor::restart_cause).filter(|_| is_training && !has_seen_cause);
+            has_seen_cause |= cause.is_some();
+            if cause.is_some_and(|cause| self.follows_restart(cause, attempt)) {
                 (failure, is_over) = (Some(RankFailure::GONE.into()), true);
                 ranks.stop_all(now + exit_grace);
             }

@@ -45,7 +45,8 @@ pub(super) struct TorchrunArgs {
     /// The value of TORCHELASTIC_RUN_ID
     #[arg(long, alias = "rdzv_id", value_name = "ID")]
     rdzv_id: Option<String>,
-    /// With `c10d`: `join_timeout=SECONDS,last_call_timeout=SECONDS`. Other settings are ignored, with a warning
+    /// With `c10d`: `join_timeout=SECONDS,last_call_timeout=SECONDS,same_command=BOOL`. Other settings are ignored,
+    /// with a warning
     #[arg(long, alias = "rdzv_conf", value_name = "SETTINGS")]
     rdzv_conf: Option<String>,
     /// With `c10d`: the value of MASTER_ADDR if this machine gets rank 0
@@ -94,17 +95,20 @@ fn parse_ranks(text: &str) -> std::result::Result<Box<[usize]>, &'static str> {
 fn apply_rendezvous_settings(settings: &str, mut rendezvous: Option<&mut NodeRendezvous>) -> Result<()> {
     for entry in settings.split(',').filter(|entry| !entry.is_empty()) {
         let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
-        let timeout = match (name.trim(), &mut rendezvous) {
-            ("join_timeout", Some(rendezvous)) => &mut rendezvous.join_timeout,
-            ("last_call_timeout", Some(rendezvous)) => &mut rendezvous.last_call_timeout,
-            _ => {
-                log_line(&format!("dunlin: warning: --rdzv-conf {entry} is ignored"));
-                continue;
-            }
-        };
         let invalid =
-            |_| Error::Usage(format!("invalid value '{entry}' for --rdzv-conf: expected whole seconds"));
-        *timeout = Duration::from_secs(value.trim().parse::<u32>().map_err(invalid)?.into());
+            |expected| Error::Usage(format!("invalid value '{entry}' for --rdzv-conf: expected {expected}"));
+        let seconds = || {
+            let seconds: u32 = value.trim().parse().map_err(|_| invalid("whole seconds"))?;
+            Ok::<_, Error>(Duration::from_secs(seconds.into()))
+        };
+        match (name.trim(), &mut rendezvous) {
+            ("join_timeout", Some(rendezvous)) => rendezvous.join_timeout = seconds()?,
+            ("last_call_timeout", Some(rendezvous)) => rendezvous.last_call_timeout = seconds()?,
+            ("same_command", Some(rendezvous)) => {
+                rendezvous.same_command = value.trim().parse().map_err(|_| invalid("true or false"))?;
+            }
+            _ => log_line(&format!("dunlin: warning: --rdzv-conf {entry} is ignored")),
+        }
     }
     Ok(())
 }

@@ -27,6 +27,15 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay between attempts to reach a host by name, each of which queries DNS.
 const DNS_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The start of the error of a process that rank 0 has rejected.
+const REJECTION_PREFIX: &str = "rank 0 rejected this process: ";
+
+/// Returns the reason if `error` is a rejection by rank 0, which may belong to another run.
+pub fn rejection_reason(error: &Error) -> Option<&str> {
+    let Error::Launch(text) = error else { return None };
+    text.strip_prefix(REJECTION_PREFIX)
+}
+
 /// Connects to `peer`, a `host:port`, and sends a hello. Retries if the connection is refused, or if the handshake
 /// times out or is reset. Each attempt resolves the host again, because a restarted pod keeps its name but gets a new
 /// address. `name` identifies the peer in errors.
@@ -152,7 +161,7 @@ pub(crate) fn receive_welcome(
             return match postcard::from_bytes::<std::result::Result<Welcome, String>>(&frame.head) {
                 Ok(Ok(welcome)) if frame.kind == Kind::Welcome => Ok((welcome, body)),
                 Ok(Err(reason)) if reason == RUN_FINISHED => Err(Error::Failed { status: 0, text: reason }),
-                Ok(Err(reason)) => Err(Error::Launch(format!("rank 0 rejected this process: {reason}"))),
+                Ok(Err(reason)) => Err(Error::Launch(format!("{REJECTION_PREFIX}{reason}"))),
                 _ => Err(Error::Launch(format!("the reply of rank 0 is not in wire version {VERSION}"))),
             };
         }

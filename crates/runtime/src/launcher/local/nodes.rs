@@ -6,11 +6,14 @@ use super::peers::{Connections, Disconnected, PeerMonitor, RestartCause};
 use crate::console::log_line;
 use crate::launcher::process::find_ports;
 use crate::timeouts::Timeouts;
+use dunlin::comm::rendezvous::rejection_reason;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::comm::{self, Buffer, Hosts, Message};
+use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use dunlin_os::process::host_name;
 use serde::{Deserialize, Serialize};
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -32,13 +35,15 @@ pub struct NodeRendezvous {
     pub last_call_timeout: Duration,
     /// The value of `MASTER_ADDR` if this node gets rank 0, or `None` for the address that it has in the rendezvous.
     pub local_addr: Option<String>,
+    /// Whether all nodes must have the same command. That keeps the successive jobs at an endpoint apart.
+    pub same_command: bool,
 }
 
 impl NodeRendezvous {
     /// Returns the default settings for at least `min_nodes`.
     pub fn new(min_nodes: usize) -> NodeRendezvous {
         let (join_timeout, last_call_timeout) = (Duration::from_secs(600), Duration::from_secs(30));
-        NodeRendezvous { min_nodes, join_timeout, last_call_timeout, local_addr: None }
+        NodeRendezvous { min_nodes, join_timeout, last_call_timeout, local_addr: None, same_command: true }
     }
 }
 
@@ -159,6 +164,7 @@ impl LocalLauncher {
             last_call = last_call.max(stop_time + 4 * RETRY_DELAY);
         }
         let mut hosts = disconnected.map_or_else(|| self.cluster(), |disconnected| disconnected.hosts);
+        let mut last_obstacle = None;
         let (mut layout, connections) = loop {
             hosts = Hosts {
                 least: Some(rendezvous.min_nodes),
@@ -174,29 +180,44 @@ impl LocalLauncher {
                 Ok((nodes, connections)) => {
                     let layout = assign_ranks(&nodes, connections.comm.rank())?;
                     match self.find_obstacle(&nodes, layout.world_size) {
-                        Some(obstacle) => {
-                            connections.comm.close().map_or_else(|error| error.to_string(), |()| obstacle)
-                        }
+                        Some(obstacle) => connections.comm.close().ok().map(|()| obstacle),
                         None => break (layout, connections),
                     }
                 }
                 // A node has failed, or the others have started without this one.
-                Err(error @ comm::Error::Lost(_)) => error.to_string(),
+                Err(comm::Error::Lost(_)) => None,
                 Err(comm::Error::Failed { status: 0, .. }) if previous.is_some() => {
                     return Err(comm::Error::Launch("the job has finished on the other nodes".into()).into());
                 }
-                // This launcher may belong to the next job of a script.
-                Err(comm::Error::Failed { status: 0, .. }) => "a job has finished without this node".into(),
+                // In these two cases, this launcher may belong to the next job of a script.
+                Err(comm::Error::Failed { status: 0, .. }) => {
+                    Some("the job has finished without this node, which would run it again".into())
+                }
+                Err(ref error) if let Some(reason) = rejection_reason(error) => Some(format!(
+                    "this node was rejected, because {reason}; all nodes need the same --nnodes, --rdzv-id and \
+                     DUNLIN_TOKEN, and the same command unless they pass --rdzv-conf same_command=false"
+                )),
                 Err(comm::Error::Launch(reason)) => {
-                    let text = format!("{reason} (in the rendezvous at {endpoint}, each node is one rank)");
-                    return Err(comm::Error::Launch(text).into());
+                    let earlier = last_obstacle.map(|obstacle| format!("; before that, {obstacle}"));
+                    return Err(comm::Error::Launch(format!(
+                        "{reason} (in the rendezvous at {endpoint}, each node is one rank, and only DUNLIN_TOKEN \
+                         controls TLS){}",
+                        earlier.unwrap_or_default()
+                    ))
+                    .into());
                 }
                 Err(error) => return Err(error.into()),
             };
+            if let Some(obstacle) = obstacle.filter(|obstacle| Some(obstacle) != last_obstacle.as_ref()) {
+                log_line(&format!("dunlin: waiting at {endpoint}: {}", last_obstacle.insert(obstacle)));
+            }
             sleep(RETRY_DELAY);
             if remaining().is_zero() {
-                let text = format!("the rendezvous at {endpoint} timed out: {obstacle}");
-                return Err(comm::Error::Launch(text).into());
+                let obstacle = last_obstacle.as_deref().unwrap_or("the connection to another node was lost");
+                return Err(comm::Error::Launch(format!(
+                    "the rendezvous at {endpoint} timed out: {obstacle}"
+                ))
+                .into());
             }
         };
         layout.dunlin_port = layout.dunlin_port.filter(|_| std::env::var_os("DUNLIN_PORT").is_none());
@@ -233,6 +254,18 @@ impl LocalLauncher {
         }
     }
 
+    /// Returns the name that launchers need in order to meet. Rejected peers see it, so it has only a checksum of the command.
+    fn job_name(&self, rendezvous: &NodeRendezvous) -> String {
+        let id = format!("--rdzv-id {}", self.run_id.as_deref().unwrap_or("none"));
+        let Some((program, arguments)) = self.command.split_first().filter(|_| rendezvous.same_command)
+        else {
+            return id;
+        };
+        // Machines may have the interpreter in different directories.
+        let program = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
+        format!("{id}, command {}", checksum(format!("{program}\0{}", arguments.join("\0")).as_bytes()))
+    }
+
     /// Returns all nodes of `hosts`, and the connections to them. The launcher that listens at the endpoint comes first.
     fn exchange(
         &self,
@@ -241,7 +274,7 @@ impl LocalLauncher {
         ports: [u16; 2],
         previous: Option<PreviousAttempt>,
     ) -> comm::Result<(Vec<Node>, Connections)> {
-        let job = format!("--rdzv-id {}", self.run_id.as_deref().unwrap_or("none"));
+        let job = self.job_name(rendezvous);
         let mut comm = hosts.open_job(&job)?;
         let own_index = comm.rank();
         let address =
