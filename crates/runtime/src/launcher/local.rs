@@ -241,7 +241,7 @@ impl LocalLauncher {
         follows
     }
 
-    /// Starts the local ranks, and waits for them. Returns the exit code, and whether a local failure has ended the job on all nodes.
+    /// Starts the local ranks, and waits for them. Returns the exit code, and whether the job is known to have ended on all nodes.
     fn supervise(&self, attempt: &Attempt, requests: &mut StopRequests) -> Result<(i32, bool)> {
         let (timeouts, clock, has_failover) = (Timeouts::from_env()?, Clock::start(), self.has_failover());
         let Layout { first_rank, world_size, .. } = attempt.layout;
