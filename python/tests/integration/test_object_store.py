@@ -154,7 +154,7 @@ def test_python_reads_the_current_version_also_after_fork(store):
 
 def test_predictions_are_written_to_the_bucket_but_replace_no_input(store):
     bucket = f"{store.scheme}://data"
-    store.add("rows/a.csv", table(0, 120_000))
+    store.add("rows/a.csv", table(0, 150_000))
     cli(*TRAIN, "--train", f"{bucket}/rows", "--out", "run")
     predict = ["predict", "run", "rows", "--id-columns", "a,b,c,d,y", "--output"]
     ranks = ["run", "-n", "2", "--", "dunlin"]
