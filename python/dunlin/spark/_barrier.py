@@ -20,7 +20,7 @@ from pyspark.sql import DataFrame, functions
 
 from .._cluster import new_token
 from .._messages import TOO_MANY_LANES
-from .._partitions import TRAIN, Spool, describe, rank_failure, reserve_port
+from .._partitions import TRAIN, Spool, describe, rank_failure
 from .._subprocess import cli_arguments
 from .._vectors import vector_sizes
 from . import _columns, _storage
@@ -178,9 +178,10 @@ def _run_stage(
     settings = context._jsc.sc().getConf()
     attempts = settings.getInt("spark.stage.maxConsecutiveAttempts", 4)
     timeout = settings.getTimeAsSeconds("spark.barrier.sync.timeout", "1h")
+    is_local, driver_host = context.master.startswith("local"), settings.get("spark.driver.host")
     previous_limit = context.getLocalProperty(_BATCH_LIMIT)
     while True:
-        attempt = functools.partial(task, Rendezvous.create(context.master.startswith("local"), timeout))
+        attempt = functools.partial(task, Rendezvous.create(is_local, timeout, driver_host))
         try:
             context.setLocalProperty(_BATCH_LIMIT, previous_limit if needs_limit else _UNLIMITED)
             return list(rows.mapInArrow(attempt, _storage.SCHEMA, barrier=True).collect())
@@ -289,9 +290,6 @@ def _train(
             message["error"] = f"partition {rank} of the training data: {spool.failure}"
         elif spool.failure is not None:
             raise rank_failure(rank, describe(spool.failure)) from spool.failure
-        if rank == 0:
-            host = group.address[0]
-            message.update(MASTER_ADDR=host, MASTER_PORT=str(reserve_port(host)))
         gathered = group.all_gather([message, asdict(local)])
         statistics = Statistics()
         for other_message, other in gathered:
@@ -303,8 +301,9 @@ def _train(
         arguments = [*cli_arguments(estimator._run_options(statistics)), "--elastic=off"]
         if out is not None:
             arguments += [f"--checkpoint-epochs={estimator._get('checkpointInterval')}", "--exports=off"]
-        variables = {"RANK": str(rank), "WORLD_SIZE": str(group.size), **gathered[0][0], **token}
-        result = spool.train(arguments, variables, out, out is not None, False)
+        host, port = group.address
+        variables = {"RANK": str(rank), "WORLD_SIZE": str(group.size), "MASTER_ADDR": host, "MASTER_PORT": str(port)}
+        result = spool.train(arguments, variables | token, out, out is not None, False)
     if result is None:
         return None
     if out is not None:

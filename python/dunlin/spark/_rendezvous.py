@@ -7,6 +7,7 @@ instead connect to rank 0, whose host Spark provides, at a port that the driver 
 from __future__ import annotations
 
 import hmac
+import ipaddress
 import json
 import secrets
 import socket
@@ -37,21 +38,47 @@ class Rendezvous:
     port: int
     #: The time in seconds that a task waits for the others to read their rows.
     timeout: float
+    #: The name or address at which the executors reach the driver.
+    driver_host: str = _LOOPBACK
     #: The key that signs the messages. It is not the token, which a user may have chosen badly.
     key: bytes = field(default_factory=lambda: secrets.token_bytes(32), repr=False)
 
     @classmethod
-    def create(cls, is_local: bool, timeout: float) -> Rendezvous:
+    def create(cls, is_local: bool, timeout: float, driver_host: str = _LOOPBACK) -> Rendezvous:
         """Chooses the port. It can be reserved only if the executors run on this machine."""
-        return cls(reserve_port(_LOOPBACK) if is_local else secrets.choice(_PORTS), timeout)
+        return cls(reserve_port(_LOOPBACK) if is_local else secrets.choice(_PORTS), timeout, driver_host.strip("[]"))
 
     @contextmanager
     def open(self, rank: int, hosts: list[str]) -> Iterator[Group]:
         """Yields the group of the tasks, which run on `hosts`. Rank 0 starts to listen."""
-        address = (hosts[0] if len(set(hosts)) > 1 else _LOOPBACK, self.port)
+        is_remote = len(set(hosts)) > 1
+        # Spark reports the addresses that the driver sees, so an executor on its host can have a loopback address.
+        host = self.driver_host if _is_loopback(hosts[0]) else hosts[0]
+        address = (host if is_remote else _LOOPBACK, self.port)
         with ExitStack() as stack:
-            server = stack.enter_context(socket.create_server(address, backlog=socket.SOMAXCONN)) if rank == 0 else None
+            server = stack.enter_context(_listen(address, is_remote)) if rank == 0 else None
             yield Group(rank, len(hosts), address, server, self.key, self.timeout)
+
+
+def _is_loopback(host: str) -> bool:
+    """Returns whether `host` is a loopback IP address. A name is not resolved."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _listen(address: tuple[str, int], is_remote: bool) -> socket.socket:
+    """Listens at `address`, with IPv4 unless its host has only IPv6 addresses.
+
+    A host may resolve its own name to a loopback address, as Debian does. For remote peers, this then listens on all
+    interfaces, like the CLI.
+    """
+    resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    family, *_, local = min(resolved, key=lambda entry: entry[0] != socket.AF_INET)
+    if is_remote and _is_loopback(str(local[0])):
+        local = ("", address[1])
+    return socket.create_server(local, family=family, backlog=socket.SOMAXCONN)
 
 
 @dataclass(frozen=True)
@@ -67,7 +94,10 @@ class Group:
     timeout: float
 
     def all_gather(self, message: Any) -> list[Any]:
-        """Returns the `message` of every rank, which must be serializable as JSON."""
+        """Returns the `message` of every rank, which must be serializable as JSON.
+
+        Rank 0 stops listening before any rank returns, so `address` is then free for the CLI.
+        """
         deadline = time.monotonic() + self.timeout
         if self.server is not None:
             return self._serve(self.server, message, deadline)

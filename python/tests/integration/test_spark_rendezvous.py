@@ -1,9 +1,10 @@
 """The exchange between the tasks of a barrier stage, with threads in place of the tasks."""
 
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from dunlin.spark._rendezvous import Rendezvous
+from dunlin.spark._rendezvous import Rendezvous, _listen
 
 HOSTS = ["127.0.0.1"] * 3
 
@@ -41,3 +42,37 @@ def test_tasks_use_loopback_only_if_they_share_a_host():
     # Opening the group of a rank other than 0 creates no socket.
     with rendezvous.open(1, ["a", "a"]) as local, rendezvous.open(1, ["a", "b"]) as remote:
         assert (local.address, remote.address) == (("127.0.0.1", rendezvous.port), ("a", rendezvous.port))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "driver_host", "expected"),
+    [
+        (["127.0.0.1", "10.77.0.2"], "driver", "driver"),
+        (["0:0:0:0:0:0:0:1", "fd00::2"], "[fd00::1]", "fd00::1"),
+        (["10.77.0.2", "127.0.0.1"], "driver", "10.77.0.2"),
+        (["127.0.0.1", "127.0.0.1"], "driver", "127.0.0.1"),
+    ],
+)
+def test_remote_tasks_reach_a_rank_0_beside_the_driver_at_the_drivers_address(hosts, driver_host, expected):
+    with Rendezvous.create(False, 60, driver_host).open(1, hosts) as group:
+        assert group.address[0] == expected
+
+
+def test_rank_0_listens_at_an_ipv6_address():
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this host has no IPv6 loopback address")
+    with _listen(("::1", 0), False) as server:
+        assert server.getsockname()[0] == "::1"
+
+
+@pytest.mark.parametrize(
+    ("resolved", "is_remote", "bound"),
+    [("127.0.1.1", True, ""), ("10.77.0.2", True, "10.77.0.2"), ("127.0.0.1", False, "127.0.0.1")],
+)
+def test_rank_0_listens_on_all_interfaces_only_if_remote_tasks_need_that(monkeypatch, resolved, is_remote, bound):
+    entries = [(socket.AF_INET6, 0, 0, "", ("fd00::2", 20000, 0, 0)), (socket.AF_INET, 0, 0, "", (resolved, 20000))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: entries)
+    monkeypatch.setattr(socket, "create_server", lambda address, **_: address)
+    assert _listen(("node1", 20000), is_remote) == (bound, 20000)
