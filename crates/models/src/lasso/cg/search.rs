@@ -34,10 +34,10 @@ const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
 const MIN_PENALTY: f64 = 1e-10;
 /// The thresholds for ending a sequence of λs early, which apply if each iteration is a pass over the data.
-/// The sequence ends once `PATIENCE` λs have passed since the minimum held-out error, provided that the error
+/// The sequence ends once `PATIENCE` λs have passed since the minimum held-out error, provided that the typical error
 /// exceeds the minimum by `OVERFIT_FACTOR`, the lasso has selected most columns, or the training error of wide data is below
-/// `NEAR_INTERPOLATION` times that error, so that little is left to learn. With stored Gram matrices the sequence continues,
-/// because outliers and rare categories can give the error several local minima.
+/// `NEAR_INTERPOLATION` times that error, so that little is left to learn. It continues while the typical error is below the minimum
+/// by that factor. With stored Gram matrices it always continues, because rare categories too can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
 const NEAR_INTERPOLATION: f64 = 0.02;
 const PATIENCE: usize = 5;
@@ -424,6 +424,20 @@ impl Search {
     /// Returns the mean of the folds' mean squared errors, as scikit-learn does. Pooling their rows instead would let a
     /// single heavy row choose λ.
     fn held_out_error(&self) -> f64 {
+        let errors = self.fold_errors();
+        errors.iter().sum::<f64>() / errors.len().max(1) as f64
+    }
+
+    /// Returns the median of the folds' errors, or their mean if that is lower. An outlier can make the mean rise and fall again while
+    /// the other folds keep improving, so only this error shows overfitting.
+    fn typical_held_out_error(&self) -> f64 {
+        let (mean, mut errors) = (self.held_out_error(), self.fold_errors());
+        errors.sort_unstable_by(f64::total_cmp);
+        errors.get(errors.len() / 2).map_or(mean, |median| median.min(mean))
+    }
+
+    /// Returns the mean squared error of each fold that holds out any weight.
+    fn fold_errors(&self) -> Vec<f64> {
         let total_weight = self.fits[0].total_weight;
         // Beside a very heavy fold, the others' weights round to 0. The fit that holds it out has their sum.
         let light_weight =
@@ -432,8 +446,7 @@ impl Search {
             weight if weight > MIN_FOLD_SHARE * total_weight => Some(fit.held_out_squared_error / weight),
             _ => (fit.held_out_squared_error > 0.0).then(|| fit.held_out_squared_error / light_weight),
         };
-        let errors: Vec<f64> = self.fits[1..].iter().filter_map(fold_error).collect();
-        errors.iter().sum::<f64>() / errors.len().max(1) as f64
+        self.fits[1..].iter().filter_map(fold_error).collect()
     }
 
     /// Returns whether [`Search::held_out_error`] is far above its rounding error. With Gram matrices, it is a sum of
@@ -458,7 +471,7 @@ impl Search {
         }
         self.lambdas_since_min = if error < self.min_error { 0 } else { self.lambdas_since_min + 1 };
         self.min_error = self.min_error.min(error);
-        if !self.ends_sequence(problem, solution, error) {
+        if !self.ends_sequence(problem, solution) {
             self.start_lambda(self.lambda_ratio(problem, solution) * self.lambda);
         } else if self.scaling + 1 < problem.scalings().len() {
             let zeros = vec![0.0; problem.columns.len()];
@@ -533,14 +546,17 @@ impl Search {
         (self.stage, self.scaling, self.lambda) = (Stage::Restore, self.best.scaling, self.best.lambda);
     }
 
-    fn ends_sequence(&self, problem: &Problem, solution: &Totals, error: f64) -> bool {
+    fn ends_sequence(&self, problem: &Problem, solution: &Totals) -> bool {
+        let error = self.typical_held_out_error();
         let (objective, fit) = (problem.objective(self.scaling, self.lambda), &self.fits[0]);
         let (Penalty { l1, l2 }, min_penalty) = (objective.penalty, self.min_penalty(solution));
         let Totals { sums: [_, nonzeros, ..], .. } = *solution;
         let has_effect = l1 > min_penalty.l1 || l2 > min_penalty.l2;
         let is_saturated = l1 > 0.0 && 2 * nonzeros as usize > problem.column_count.min(problem.rows);
         let fits_within = |fraction: f64| objective.is_wide && fit.train_error < fraction * error;
+        let is_improving = OVERFIT_FACTOR * error < self.min_error;
         let overfits = self.lambdas_since_min >= PATIENCE
+            && !is_improving
             && (is_saturated || error > OVERFIT_FACTOR * self.min_error || fits_within(NEAR_INTERPOLATION));
         let is_penalized = fit.target_std_dev > 0.0 && has_effect;
         !is_penalized || fits_within(INTERPOLATION) || (overfits && problem.source != ProductSource::Grams)

@@ -153,6 +153,23 @@ fn a_local_minimum_of_the_held_out_error_does_not_hide_a_difference() {
 }
 
 #[test]
+fn an_outlier_in_one_fold_does_not_end_the_search() {
+    // Moderate penalties attribute the target to the common level of all columns, which is far off in the first row.
+    let mut rng = stream(1, "lasso outlier", &[]);
+    let row = |index| {
+        let (level, noise) = (rng.normal(), rng.normal());
+        let (level, signal) = if index == 0 { (12.0, 0.0) } else { (level, level + 0.5 * noise) };
+        let values = (0..40).map(|column| level + [0.0, 0.02][column % 2] * signal + 1e-4 * rng.normal());
+        (values.map(|value| value as f32).collect(), signal + NOISE * rng.normal())
+    };
+    let rows: Rows = (0..60).map(row).collect();
+    for (width, l1_ratio) in WIDTHS.into_iter().flat_map(|width| [(width, 0.0), (width, 1.0)]) {
+        let trained = train(&rows, width, &[("l1_ratio", l1_ratio.into())], 1);
+        assert!(trained.cv_rmse < 1.5 * NOISE, "width {width}, l1_ratio {l1_ratio}: {trained:?}");
+    }
+}
+
+#[test]
 fn the_probe_is_bitwise_identical_on_any_number_of_workers() {
     let rows = pairs(&[1e-3], false);
     for width in WIDTHS {
