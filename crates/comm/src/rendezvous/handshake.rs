@@ -442,7 +442,8 @@ impl HandshakeListener {
     /// Rejects a connection, sends it the reason, and records the reason.
     pub(crate) fn reject(&mut self, mut stream: Stream, reason: &str) {
         let address = stream.socket.peer_addr().map_or("a peer".into(), |address| address.to_string());
-        if self.rejections.len() < 8 {
+        // A rejected process may try again, from another port.
+        if self.rejections.len() < 8 && !self.rejections.iter().any(|earlier| earlier.ends_with(reason)) {
             self.rejections.push(format!("{address} was rejected: {reason}"));
         }
         let reply: std::result::Result<Welcome, String> = Err(reason.into());

@@ -207,12 +207,14 @@ impl LocalLauncher {
             drop(attempt); // This prints the remaining output.
             previous = Some(PreviousAttempt { number, nodes, is_over });
             disconnected = peers.map(PeerMonitor::stop);
-            if let (0, Some(disconnected)) = (code, &disconnected) {
-                disconnected.hosts.dismiss_pending();
-            }
-            // As in torchrun, this is not a failure, although local ranks may have failed when others were stopped.
+            // All nodes follow such a restart, even if their ranks have just finished. As in torchrun, it does not count.
             let is_growing =
                 disconnected.as_ref().and_then(|peers| peers.cause) == Some(RestartCause::Arrival);
+            if code == 0 && is_growing {
+                code = RankFailure::GONE.into();
+            } else if let (0, Some(disconnected)) = (code, &disconnected) {
+                disconnected.hosts.dismiss_pending();
+            }
             if code == 0 || (restarts == self.max_restarts && !is_growing) || requests.is_stopping() {
                 return Ok(code);
             }
@@ -327,9 +329,9 @@ impl LocalLauncher {
                     startup.record_exit(rank, exit_code(status));
                 }
             }
-            let is_training = failure.is_none() && succeeded_at.is_none() && !requests.is_stopping();
+            let is_running = failure.is_none() && !requests.is_stopping();
             let cause =
-                attempt.peers.and_then(PeerMonitor::restart_cause).filter(|_| is_training && !has_seen_cause);
+                attempt.peers.and_then(PeerMonitor::restart_cause).filter(|_| is_running && !has_seen_cause);
             has_seen_cause |= cause.is_some();
             if cause.is_some_and(|cause| self.follows_restart(cause, attempt)) {
                 (failure, is_over) = (Some(RankFailure::GONE.into()), true);

@@ -32,6 +32,15 @@ pub(super) enum RestartCause {
     Failure,
 }
 
+impl RestartCause {
+    fn of(error: &comm::Error) -> RestartCause {
+        match error {
+            comm::Error::Lost(failure) if failure.status == RankFailure::JOINING => RestartCause::Arrival,
+            _ => RestartCause::Failure,
+        }
+    }
+}
+
 /// What the next rendezvous needs to know about the connections of an attempt.
 pub(super) struct Disconnected {
     /// The cluster that has the endpoint's port, if this launcher was the host.
@@ -99,15 +108,12 @@ fn await_restart(hosts: &Hosts, mut comm: Comm, finishes: &Receiver<()>) -> Opti
         match comm.recv_deadline(FINISHED, None, Time(0)) {
             Ok(Some(_)) => break,
             Ok(None) => {}
-            Err(comm::Error::Lost(failure)) if failure.status == RankFailure::JOINING => {
-                return Some(RestartCause::Arrival);
-            }
-            Err(_) => return Some(RestartCause::Failure),
+            Err(error) => return Some(RestartCause::of(&error)),
         }
         match finishes.recv_timeout(POLL_INTERVAL) {
             Ok(()) => {
                 for node in 0..comm.size() {
-                    comm.send(node, FINISHED, Message::new(&(), Buffer::new())).ok()?;
+                    let _ = comm.send(node, FINISHED, Message::new(&(), Buffer::new())); // Closing reports the error.
                 }
                 break;
             }
@@ -119,6 +125,6 @@ fn await_restart(hosts: &Hosts, mut comm: Comm, finishes: &Receiver<()>) -> Opti
             Err(RecvTimeoutError::Timeout) => {}
         }
     }
-    let _ = comm.close(); // A failure no longer causes a restart.
-    None
+    // The host may have announced an arrival before it learned of the finished rank. A failure no longer causes a restart.
+    comm.close().err().as_ref().map(RestartCause::of).filter(|cause| *cause == RestartCause::Arrival)
 }
