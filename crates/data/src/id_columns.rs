@@ -271,6 +271,7 @@ pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<(Ve
     // `Input::open` would report a missing file with another exit code.
     let reader: Box<dyn Read> = match source {
         "-" => Box::new(std::io::stdin()),
+        _ if storage::is_remote(source) => storage::open_range(source, 0..u64::MAX)?,
         _ if Path::new(source).is_dir() => {
             return Err(Error::Usage(format!(
                 "{source}: only Parquet and Arrow files of IDs may be in a directory; pass one text file, or - for standard input"

@@ -38,7 +38,7 @@ pub fn check_path(path: &Path, inputs: impl FnOnce() -> Vec<String>, is_json: bo
     let (store, text) = (Store::open(path)?, path.to_string_lossy());
     let (is_directory, has_parent) = if store.local_dir().is_some() {
         check_overwrite("--output", path, inputs)?;
-        (path.is_dir(), path.parent().is_none_or(|parent| parent == "" || parent.is_dir()))
+        (path.is_dir(), path.parent().is_none_or(|parent| parent.is_empty() || parent.is_dir()))
     } else {
         // Listing also reports a missing bucket and wrong credentials.
         let is_prefix = !store.list("")?.is_empty() || text.ends_with('/') || text.matches('/').count() < 3;

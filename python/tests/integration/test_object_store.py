@@ -173,6 +173,15 @@ def test_predictions_are_written_to_the_bucket_but_replace_no_input(store):
         assert problem in cli(*predict, url, status=2)
 
 
+def test_recommend_reads_its_users_from_the_bucket(store):
+    store.add("ratings.tsv", "".join(f"u{row % 9}\ti{row % 31}\t{row % 5 + 1}\n" for row in range(150)).encode())
+    store.add("users.txt", b"u3\nu1\n")
+    cli("train", "mf", "--train", "ratings.tsv", "--epochs", "1", "--out", "run")
+    remote = cli("recommend", "run", "--users", f"{store.scheme}://data/users.txt")
+    assert remote == cli("recommend", "run", "u3", "u1")
+    assert len(remote.splitlines()) == 20
+
+
 def test_errors_name_the_url_and_the_fix(store, monkeypatch):
     assert f"{store.scheme}://absent/a.csv: the bucket does not exist" in cli(
         "data", f"{store.scheme}://absent/a.csv", status=2
