@@ -98,10 +98,8 @@ fn start_with_tolerated_failure(dir: &TestDir, host: usize, join_timeout: u32) -
     let options =
         format!("last_call_timeout=3,join_timeout={join_timeout} -n 1 --min-workers 1 --max-restarts 1");
     let start = |node| start(dir, &format!("{flags} --rdzv-conf {options} --node-rank {node}"), script);
-    let first = start(host);
-    while TcpStream::connect(endpoint).is_err() {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    let mut first = start(host);
+    first.wait_for("the endpoint", |_| TcpStream::connect(endpoint).ok());
     let mut nodes = [first, start(1 - host)];
     nodes.rotate_left(host);
     nodes

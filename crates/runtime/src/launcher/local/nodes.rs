@@ -184,29 +184,8 @@ impl LocalLauncher {
                         None => break (layout, connections),
                     }
                 }
-                // A node has failed, or the others have started without this one.
-                Err(comm::Error::Lost(_)) => None,
-                Err(comm::Error::Failed { status: 0, .. }) if previous.is_some() => {
-                    return Err(comm::Error::Launch("the job has finished on the other nodes".into()).into());
-                }
-                // In these two cases, this launcher may belong to the next job of a script.
-                Err(comm::Error::Failed { status: 0, .. }) => {
-                    Some("the job has finished without this node, which would run it again".into())
-                }
-                Err(ref error) if let Some(reason) = rejection_reason(error) => Some(format!(
-                    "this node was rejected, because {reason}; all nodes need the same --nnodes, --rdzv-id and \
-                     DUNLIN_TOKEN, and the same command unless they pass --rdzv-conf same_command=false"
-                )),
-                Err(comm::Error::Launch(reason)) => {
-                    let earlier = last_obstacle.map(|obstacle| format!("; before that, {obstacle}"));
-                    return Err(comm::Error::Launch(format!(
-                        "{reason} (in the rendezvous at {endpoint}, each node is one rank, and only DUNLIN_TOKEN \
-                         controls TLS){}",
-                        earlier.unwrap_or_default()
-                    ))
-                    .into());
-                }
-                Err(error) => return Err(error.into()),
+                Err(error) => explain_retry(error, previous.is_some())
+                    .map_err(|error| add_context(error, &endpoint, last_obstacle.as_deref()))?,
             };
             if let Some(obstacle) = obstacle.filter(|obstacle| Some(obstacle) != last_obstacle.as_ref()) {
                 log_line(&format!("dunlin: waiting at {endpoint}: {}", last_obstacle.insert(obstacle)));
@@ -294,6 +273,40 @@ impl LocalLauncher {
         let restart_together = nodes.iter().all(|node| !node.has_recovery);
         Ok((nodes, Connections { hosts: hosts.clone(), comm, job, restart_together }))
     }
+}
+
+/// Returns the reason to log, if any, before a rendezvous that has failed with `error` is repeated.
+///
+/// # Errors
+/// Returns an error if repeating it is pointless.
+fn explain_retry(error: comm::Error, is_restart: bool) -> comm::Result<Option<String>> {
+    // A launcher that is rejected or dismissed may belong to the next job of a script.
+    if let Some(reason) = rejection_reason(&error) {
+        return Ok(Some(format!(
+            "this node was rejected, because {reason}; all nodes need the same --nnodes, --rdzv-id and DUNLIN_TOKEN, and \
+             the same command unless they pass --rdzv-conf same_command=false"
+        )));
+    }
+    match error {
+        comm::Error::Failed { status: 0, .. } if is_restart => {
+            Err(comm::Error::Body("the job has finished on the other nodes".into()))
+        }
+        comm::Error::Failed { status: 0, .. } => {
+            Ok(Some("the job has finished without this node, which would run it again".into()))
+        }
+        comm::Error::Failed { text, .. } => Ok(Some(text)), // Another node could not connect.
+        comm::Error::Lost(_) => Ok(None), // A node has failed, or the others have started without this one.
+        error => Err(error),
+    }
+}
+
+/// Adapts an error about the ranks of a cluster to the rendezvous at `endpoint`.
+fn add_context(error: comm::Error, endpoint: &str, last_obstacle: Option<&str>) -> comm::Error {
+    let comm::Error::Launch(reason) = error else { return error };
+    let earlier = last_obstacle.map(|obstacle| format!("; before that, {obstacle}")).unwrap_or_default();
+    comm::Error::Launch(format!(
+        "{reason} (in the rendezvous at {endpoint}, each node is one rank, and only DUNLIN_TOKEN controls TLS){earlier}"
+    ))
 }
 
 /// Returns the number of the attempt after all `previous` ones.
