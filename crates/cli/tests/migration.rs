@@ -109,11 +109,23 @@ fn memory_budget_allows_or_prevents_migration() {
         "{large_budget:?} and {small_budget:?}"
     );
     assert!(dir.model("large_budget") == dir.model("small_budget"));
-    let events = dir.text("small_budget/events.jsonl");
-    let ended = events.lines().find(|line| line.contains("\"ended\"")).unwrap();
-    let ended: serde_json::Value = serde_json::from_str(ended).unwrap();
-    let peaks = ended["outcome"]["peak_rss_mb_per_process"].as_array().unwrap();
-    assert!(peaks.iter().all(|peak| peak.as_f64().unwrap() < budget), "{peaks:?} of {budget}");
+    // The executable's resident pages depend on the build, so a tiny model measures them in place of their estimate.
+    let tiny = command(
+        &name.replace("columns=14000", "columns=20"),
+        &format!("{extra_flags} --memory 1GB --out tiny"),
+    );
+    dir.run_line(&tiny).assert_exit(0);
+    let program: f64 =
+        estimate.split("program and names ").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
+    let peaks = |run: &str| -> Vec<f64> {
+        let events = dir.text(&format!("{run}/events.jsonl"));
+        let ended = events.lines().find(|line| line.contains("\"ended\"")).unwrap();
+        let ended: serde_json::Value = serde_json::from_str(ended).unwrap();
+        serde_json::from_value(ended["outcome"]["peak_rss_mb_per_process"].clone()).unwrap()
+    };
+    let (peaks, baselines) = (peaks("small_budget"), peaks("tiny"));
+    let fits = peaks.iter().zip(&baselines).all(|(peak, baseline)| peak - baseline < budget - program);
+    assert!(fits, "{peaks:?} with the baselines {baselines:?}, of {budget}");
 }
 
 #[test]
