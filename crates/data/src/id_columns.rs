@@ -25,8 +25,6 @@ use dunlin_os::sync::lock;
 use dunlin_text::{Dialect, FieldSplitter, Separator};
 use serde_bytes::ByteBuf;
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -268,18 +266,16 @@ pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<(Ve
     if let Some((ids, warnings)) = read_columnar_ids(source, training)? {
         return Ok((ids, warnings.into_messages()));
     }
-    // `Input::open` would report a missing file with another exit code.
-    let reader: Box<dyn Read> = match source {
-        "-" => Box::new(std::io::stdin()),
-        _ if storage::is_remote(source) => storage::open_range(source, 0..u64::MAX)?,
-        _ if Path::new(source).is_dir() => {
-            return Err(Error::Usage(format!(
-                "{source}: only Parquet and Arrow files of IDs may be in a directory; pass one text file, or - for standard input"
-            )));
-        }
-        _ => Box::new(File::open(source).map_err(Error::io(format!("cannot read {source}")))?),
-    };
-    let (mut input, mut ids) = (Input::new(source, reader)?, Vec::new());
+    if Path::new(source).is_dir() {
+        return Err(Error::Usage(format!(
+            "{source}: only Parquet and Arrow files of IDs may be in a directory; pass one text file, or - for standard input"
+        )));
+    }
+    if source != "-" && !storage::is_remote(source) {
+        // `Input::open` would report a missing file with another exit code.
+        std::fs::metadata(source).map_err(Error::io(format!("cannot read {source}")))?;
+    }
+    let (mut input, mut ids) = (Input::open(source)?, Vec::new());
     let is_csv = source.to_ascii_lowercase().ends_with(".csv");
     // No line contains this separator, so an ID needs no quotes around a comma.
     let mut splitter = FieldSplitter::new(Separator::Byte(0));
