@@ -441,10 +441,11 @@ impl HandshakeListener {
 
     /// Rejects a connection, sends it the reason, and records the reason.
     pub(crate) fn reject(&mut self, mut stream: Stream, reason: &str) {
-        let address = stream.socket.peer_addr().map_or("a peer".into(), |address| address.to_string());
-        // A rejected process may try again, from another port.
-        if self.rejections.len() < 8 && !self.rejections.iter().any(|earlier| earlier.ends_with(reason)) {
-            self.rejections.push(format!("{address} was rejected: {reason}"));
+        // The note omits the port, which changes when a rejected process tries again.
+        let host = stream.socket.peer_addr().map_or("a peer".into(), |address| address.ip().to_string());
+        let note = format!("{host} was rejected: {reason}");
+        if self.rejections.len() < 8 && !self.rejections.contains(&note) {
+            self.rejections.push(note);
         }
         let reply: std::result::Result<Welcome, String> = Err(reason.into());
         let _ = reply_to_hello(&mut stream, &reply, &Arc::default(), Duration::from_millis(100));
