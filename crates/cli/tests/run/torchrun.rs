@@ -208,6 +208,29 @@ fn c10d_reports_a_failed_node_but_stops_no_ranks_without_a_restart() {
 }
 
 #[test]
+fn c10d_restarts_a_node_whose_ranks_finish_as_another_arrives() {
+    let (dir, flags) =
+        (TestDir::new(), c10d_flags("2:3") + " --rdzv-conf last_call_timeout=0,same_command=false -n 1");
+    let mut host = start(&dir, &flags, &reports_and_waits());
+    host.wait_for("the endpoint", |_| TcpStream::connect(flags.split(' ').nth(5).unwrap()).ok());
+    let script =
+        "echo $WORLD_SIZE | tee -a /dev/stderr; until test -e finish; do sleep 0.05; done; touch finished";
+    let mut finishing = start(&dir, &flags, script);
+    finishing.wait_for_stderr("2\n");
+    host.wait_for_stderr("0/2");
+    // The suspended launcher learns of the finished rank and of the arrival at the same time.
+    finishing.signal(Signal::STOP);
+    dir.write("finish", "");
+    host.wait_for("the rank to finish", |_| dir.path("finished").exists().then_some(()));
+    let late = start(&dir, &flags, "echo $WORLD_SIZE");
+    host.wait_for_stderr("a node has arrived");
+    finishing.signal(Signal::CONT);
+    assert_eq!(finishing.wait().assert_exit(0).out, "2\n3\n");
+    dir.write("done", "");
+    assert_eq!([host, late].map(|node| node.wait().assert_exit(0).out), ["0/2\n0/3\n", "3\n"]);
+}
+
+#[test]
 fn c10d_lets_a_finishing_job_end_before_a_node_that_arrives() {
     let (dir, flags) =
         (TestDir::new(), c10d_flags("1:2") + " --rdzv-conf last_call_timeout=0,same_command=false");

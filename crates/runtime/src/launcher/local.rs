@@ -329,9 +329,13 @@ impl LocalLauncher {
                     startup.record_exit(rank, exit_code(status));
                 }
             }
-            let is_running = failure.is_none() && !requests.is_stopping();
-            let cause =
-                attempt.peers.and_then(PeerMonitor::restart_cause).filter(|_| is_running && !has_seen_cause);
+            // The host of the rendezvous may have announced an arrival before it learned of a finished rank.
+            let applies = |cause: &RestartCause| *cause == RestartCause::Arrival || succeeded_at.is_none();
+            let is_running = failure.is_none() && !requests.is_stopping() && !has_seen_cause;
+            let cause = attempt
+                .peers
+                .and_then(PeerMonitor::restart_cause)
+                .filter(|cause| is_running && applies(cause));
             has_seen_cause |= cause.is_some();
             if cause.is_some_and(|cause| self.follows_restart(cause, attempt)) {
                 (failure, is_over) = (Some(RankFailure::GONE.into()), true);

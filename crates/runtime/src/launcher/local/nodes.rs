@@ -184,8 +184,7 @@ impl LocalLauncher {
                         None => break (layout, connections),
                     }
                 }
-                Err(error) => explain_retry(error, previous.is_some())
-                    .map_err(|error| add_context(error, &endpoint, last_obstacle.as_deref()))?,
+                Err(error) => explain_retry(error, previous.is_some(), &endpoint, last_obstacle.as_deref())?,
             };
             if let Some(obstacle) = obstacle.filter(|obstacle| Some(obstacle) != last_obstacle.as_ref()) {
                 log_line(&format!("dunlin: waiting at {endpoint}: {}", last_obstacle.insert(obstacle)));
@@ -275,11 +274,16 @@ impl LocalLauncher {
     }
 }
 
-/// Returns the reason to log, if any, before a rendezvous that has failed with `error` is repeated.
+/// Returns the reason to log, if any, before a rendezvous at `endpoint` that has failed with `error` is repeated.
 ///
 /// # Errors
 /// Returns an error if repeating it is pointless.
-fn explain_retry(error: comm::Error, is_restart: bool) -> comm::Result<Option<String>> {
+fn explain_retry(
+    error: comm::Error,
+    is_restart: bool,
+    endpoint: &str,
+    last_obstacle: Option<&str>,
+) -> comm::Result<Option<String>> {
     // A launcher that is rejected or dismissed may belong to the next job of a script.
     if let Some(reason) = rejection_reason(&error) {
         return Ok(Some(format!(
@@ -289,24 +293,22 @@ fn explain_retry(error: comm::Error, is_restart: bool) -> comm::Result<Option<St
     }
     match error {
         comm::Error::Failed { status: 0, .. } if is_restart => {
-            Err(comm::Error::Body("the job has finished on the other nodes".into()))
+            Err(comm::Error::Launch("the job has finished on the other nodes".into()))
         }
         comm::Error::Failed { status: 0, .. } => {
             Ok(Some("the job has finished without this node, which would run it again".into()))
         }
         comm::Error::Failed { text, .. } => Ok(Some(text)), // Another node could not connect.
         comm::Error::Lost(_) => Ok(None), // A node has failed, or the others have started without this one.
+        comm::Error::Launch(reason) => {
+            let earlier =
+                last_obstacle.map(|obstacle| format!("; before that, {obstacle}")).unwrap_or_default();
+            Err(comm::Error::Launch(format!(
+                "{reason} (in the rendezvous at {endpoint}, each node is one rank, and only DUNLIN_TOKEN controls TLS){earlier}"
+            )))
+        }
         error => Err(error),
     }
-}
-
-/// Adapts an error about the ranks of a cluster to the rendezvous at `endpoint`.
-fn add_context(error: comm::Error, endpoint: &str, last_obstacle: Option<&str>) -> comm::Error {
-    let comm::Error::Launch(reason) = error else { return error };
-    let earlier = last_obstacle.map(|obstacle| format!("; before that, {obstacle}")).unwrap_or_default();
-    comm::Error::Launch(format!(
-        "{reason} (in the rendezvous at {endpoint}, each node is one rank, and only DUNLIN_TOKEN controls TLS){earlier}"
-    ))
 }
 
 /// Returns the number of the attempt after all `previous` ones.
