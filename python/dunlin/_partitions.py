@@ -88,14 +88,24 @@ def is_distributed(data: object) -> bool:
     return isinstance(data, Partitions) or is_ray_dataset(data)
 
 
+def resolve(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
+    """Returns the family and the address at which to listen, which is IPv4 unless `host` has only IPv6 addresses."""
+    entries = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    family, *_, address = min(entries, key=lambda entry: entry[0] != socket.AF_INET)
+    return family, address
+
+
 def reserve_port(host: str) -> int:
     """Returns a port on which rank 0 can listen at `host`, which is an address of this machine.
 
     The port is left in ``TIME_WAIT``, so the OS assigns it to no other socket for about a minute.
     """
-    with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname(), timeout=10):
-        server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
-        return int(server.getsockname()[1])
+    family, address = resolve(host, 0)
+    with socket.create_server(address, family=family) as server:
+        bound_host, port, *_ = server.getsockname()
+        with socket.create_connection((bound_host, port), timeout=10):
+            server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+    return int(port)
 
 
 def describe(error: BaseException) -> str:

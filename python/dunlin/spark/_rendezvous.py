@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._partitions import reserve_port
+from .._partitions import reserve_port, resolve
 
 _LOOPBACK = "127.0.0.1"
 #: The ports for a remote rank 0, which are below the range that operating systems assign to connections.
@@ -39,12 +39,12 @@ class Rendezvous:
     #: The time in seconds that a task waits for the others to read their rows.
     timeout: float
     #: The name or address at which the executors reach the driver.
-    driver_host: str = _LOOPBACK
+    driver_host: str
     #: The key that signs the messages. It is not the token, which a user may have chosen badly.
     key: bytes = field(default_factory=lambda: secrets.token_bytes(32), repr=False)
 
     @classmethod
-    def create(cls, is_local: bool, timeout: float, driver_host: str = _LOOPBACK) -> Rendezvous:
+    def create(cls, is_local: bool, timeout: float, driver_host: str) -> Rendezvous:
         """Chooses the port. It can be reserved only if the executors run on this machine."""
         return cls(reserve_port(_LOOPBACK) if is_local else secrets.choice(_PORTS), timeout, driver_host.strip("[]"))
 
@@ -69,14 +69,13 @@ def _is_loopback(host: str) -> bool:
 
 
 def _listen(address: tuple[str, int], is_remote: bool) -> socket.socket:
-    """Listens at `address`, with IPv4 unless its host has only IPv6 addresses.
+    """Listens at `address`.
 
     A host may resolve its own name to a loopback address, as Debian does. For remote peers, this then listens on all
     interfaces, like the CLI.
     """
-    resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
-    family, *_, local = min(resolved, key=lambda entry: entry[0] != socket.AF_INET)
-    if is_remote and _is_loopback(str(local[0])):
+    family, local = resolve(*address)
+    if is_remote and _is_loopback(local[0]):
         local = ("", address[1])
     return socket.create_server(local, family=family, backlog=socket.SOMAXCONN)
 

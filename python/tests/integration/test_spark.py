@@ -379,7 +379,7 @@ def test_retried_stage_resumes_from_the_checkpoint(documents, tmp_path):
 @pytest.mark.filterwarnings("ignore:.*dominate the distances")
 def test_port_in_use_fails_only_one_attempt(rows, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as occupant:
-        attempts = [Rendezvous(occupant.getsockname()[1], 60), Rendezvous.create(True, 60)]
+        attempts = [Rendezvous(occupant.getsockname()[1], 60, "driver"), Rendezvous.create(True, 60, "driver")]
         monkeypatch.setattr(Rendezvous, "create", lambda *_: attempts.pop(0))
         model = KMeans(k=1, numWorkers=2).fit(rows)
     assert not attempts
@@ -394,7 +394,7 @@ def test_a_retry_waits_only_slot_timeout_for_a_lost_executor(rows, monkeypatch):
     slots = [2, 1]
     monkeypatch.setattr(_barrier, "_await_slots", await_slots)
     with socket.create_server(("127.0.0.1", 0)) as occupant:
-        monkeypatch.setattr(Rendezvous, "create", lambda *_: Rendezvous(occupant.getsockname()[1], 60))
+        monkeypatch.setattr(Rendezvous, "create", lambda *_: Rendezvous(occupant.getsockname()[1], 60, "driver"))
         with pytest.raises(RuntimeError, match="task slots for only 1 of the 2 workers"):
             KMeans(k=1, numWorkers=2, slotTimeout=5).fit(rows)
 

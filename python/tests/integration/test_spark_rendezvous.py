@@ -4,6 +4,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from dunlin._partitions import reserve_port
 from dunlin.spark._rendezvous import Rendezvous, _listen
 
 HOSTS = ["127.0.0.1"] * 3
@@ -15,18 +16,18 @@ def gather(rendezvous, rank):
 
 
 def test_every_rank_receives_all_messages_even_if_rank_0_starts_last():
-    rendezvous = Rendezvous.create(True, 60)
+    rendezvous = Rendezvous.create(True, 60, "driver")
     with ThreadPoolExecutor(3) as pool:
         results = list(pool.map(gather, [rendezvous] * 3, [2, 1, 0]))
     assert results == [[{"rank": rank, "text": "a b\n"} for rank in range(3)]] * 3
 
 
 def test_tasks_of_another_attempt_are_rejected():
-    rendezvous = Rendezvous.create(True, 60)
+    rendezvous = Rendezvous.create(True, 60, "driver")
     with ThreadPoolExecutor(3) as pool:
         leader = pool.submit(gather, rendezvous, 0)
         with pytest.raises(ConnectionError, match="rank 1 got no reply"):
-            gather(Rendezvous(rendezvous.port, 60), 1)
+            gather(Rendezvous(rendezvous.port, 60, "driver"), 1)
         results = list(pool.map(gather, [rendezvous] * 2, [1, 2]))
         assert results == [leader.result()] * 2
 
@@ -34,11 +35,11 @@ def test_tasks_of_another_attempt_are_rejected():
 @pytest.mark.parametrize(("rank", "message"), [(0, "rank 1 did not connect"), (2, "rank 2 got no reply from rank 0")])
 def test_waiting_for_a_missing_rank_times_out(rank, message):
     with pytest.raises(OSError, match=message):
-        gather(Rendezvous.create(True, 0.1), rank)
+        gather(Rendezvous.create(True, 0.1, "driver"), rank)
 
 
 def test_tasks_use_loopback_only_if_they_share_a_host():
-    rendezvous = Rendezvous.create(False, 60)
+    rendezvous = Rendezvous.create(False, 60, "driver")
     # Opening the group of a rank other than 0 creates no socket.
     with rendezvous.open(1, ["a", "a"]) as local, rendezvous.open(1, ["a", "b"]) as remote:
         assert (local.address, remote.address) == (("127.0.0.1", rendezvous.port), ("a", rendezvous.port))
@@ -63,8 +64,9 @@ def test_rank_0_listens_at_an_ipv6_address():
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("this host has no IPv6 loopback address")
-    with _listen(("::1", 0), False) as server:
-        assert server.getsockname()[0] == "::1"
+    address = ("::1", reserve_port("::1"))
+    with _listen(address, False) as server:
+        assert server.getsockname()[:2] == address
 
 
 @pytest.mark.parametrize(
