@@ -297,7 +297,7 @@ class _Tracer(Interceptor):
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))
         self.terms.append(term)
-        self.outputs.append(self._detached.add_term(copy) if self._detached else result)
+        self.outputs.append(self._detached.add_term(result, copy) if self._detached else result)
         return copy
 
 

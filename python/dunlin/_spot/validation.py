@@ -74,7 +74,7 @@ class Validation:
         self._every, self._monitor, self._hooks = every, monitor, hooks
         self._micro_batch, self._global_batch = micro_batch, global_batch
         self._needs_activations = False
-        #: Whether the loss has no gradient in evaluation mode, but may still be a mean.
+        #: Whether some terms of the loss have no gradient in evaluation mode.
         self._is_detached = False
         #: The size of the batches, once evaluation mode has shown that their losses can only be averaged.
         self._averaged_batch: int | None = None
@@ -126,12 +126,19 @@ class Validation:
             if others and self._monitor.policy.is_mean:
                 with suppress(Exception):  # validation reports a batch that fails
                     pair = [first, self._evaluate(layers, others[-1])]
-                    if _is_opaque(pair):
-                        self._is_detached = True
-                        pair = [self._evaluate(layers, batch.indices) for batch in pair]
+                    if any(batch.loss.has_remainder for batch in pair):
+                        pair = self._with_detached_terms(layers, pair)
                     is_doubtful = _doubtful_pairs(pair, find_ambiguities([batch.loss for batch in pair]))
                     if _is_opaque(pair) or not (is_doubtful or self._combines(layers, pair, self._monitor.policy)):
                         self._start_averaging(layers)
+
+    def _with_detached_terms(self, layers: list[nn.Module], batches: list[_Batch]) -> list[_Batch]:
+        """Evaluates `batches` again to find terms without a gradient. If there are any, later evaluations do so too."""
+        detached = copy(self)
+        detached._is_detached = True
+        found = [detached._evaluate(layers, batch.indices) for batch in batches]
+        self._is_detached = sum(len(it.loss.terms) for it in found) > sum(len(it.loss.terms) for it in batches)
+        return found if self._is_detached else batches
 
     def _batch_indices(self) -> Iterator[list[int]]:
         samples, policy = len(self._model.dataset), self._monitor.policy

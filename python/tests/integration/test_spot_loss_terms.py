@@ -118,6 +118,13 @@ def masked_ratio(x, y):
     return (total + 0.1 * x.square().mean()).detach().cpu()
 
 
+def assigned_terms(x, y):
+    terms = torch.zeros(3)
+    terms[0] += masked(x, y).nan_to_num().type_as(x)
+    terms[1] = x.square().mean()
+    return (terms.sum() + terms[0]).data
+
+
 def f1_score(x, y):
     found, expected = x[:, 0] > 0, y > 1
     return 2 * (found & expected).sum() / (found.sum() + expected.sum()).clamp(min=1)
@@ -158,17 +165,17 @@ def test_another_function_in_evaluation_mode_is_averaged_over_global_batches(eva
 
 
 @pytest.mark.filterwarnings("error")
-def test_another_mean_in_evaluation_mode_covers_the_whole_dataset():
-    def evaluate(x, y):
-        return 1 - x[y > 1].sigmoid().mean()
-
+@pytest.mark.parametrize(
+    "evaluate", [lambda x, y: 1 - x[y > 1].sigmoid().mean(), lambda x, y: masked(x.detach(), y) + x.square().mean()]
+)
+def test_another_mean_in_evaluation_mode_covers_the_whole_dataset(evaluate):
     found, batches = validated(evaluate)
     assert found == pytest.approx(evaluate(*map(torch.cat, zip(*batches, strict=True))).item(), rel=1e-5)
 
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode, torch.enable_grad])
-@pytest.mark.parametrize("evaluate", [masked_ratio, lambda x, y: masked(x, y).detach()])
+@pytest.mark.parametrize("evaluate", [masked_ratio, assigned_terms, lambda x, y: masked(x, y).detach()])
 def test_a_mean_without_a_gradient_covers_the_whole_dataset(evaluate, mode):
     @mode()
     def collecting(x, y):
