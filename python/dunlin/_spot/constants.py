@@ -10,6 +10,7 @@ The test for random draws also finds other starting values of the trainable weig
 
 import warnings
 from collections.abc import Iterator
+from functools import cache
 from math import log, sqrt
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -17,10 +18,12 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from .._tensor_summary import synthetic_values
 from .buffers import buffers_of
 from .codec import is_dense, raw_bytes
 from .divergence import platform_of
 from .model import Model
+from .paging import page_out
 from .reachable_state import sampled_values
 
 #: The relative differences that count as rounding: of one value, of a parameter, and of a tensor across platforms.
@@ -29,9 +32,13 @@ _VALUE_TOLERANCE, _PARAMETER_TOLERANCE, _CROSS_PLATFORM_TOLERANCE = 1e-5, 1e-3, 
 _FALSE_ALARM_RATE = 1e-8
 #: The size below which those tests are too weak, and the size from which an equal order of values is no coincidence.
 _MIN_TESTED_VALUES, _MIN_ORDERED_VALUES = 64, 7
+#: The size of the blocks of a `_sketch`, and the number of projections of each. Checkpoints depend on both.
+_BLOCK_ELEMENTS, _PROJECTIONS = 1 << 16, 4
+#: The factor by which those projections overestimate a difference, with a probability below 1e-12.
+_MAX_PROJECTION_ERROR = 4
 
-#: The `_context` of the script that started a run, the checksum of each initial constant of a layer, and samples of
-#: its initial trainable weights.
+#: The `_context` of the script that started a run, the checksum and the sketch of each initial constant of a layer, and
+#: samples of its initial trainable weights.
 Origin = dict[str, Any]
 
 
@@ -42,8 +49,9 @@ class _Constant(NamedTuple):
     dtype: torch.dtype
     #: The result of `_sample`.
     values: Tensor
+    #: The result of `_sketch`, if every difference counts as an edit.
+    sketch: Tensor | None
     is_parameter: bool
-    is_in_state_dict: bool
     is_in_loss: bool
     is_class_weight: bool
 
@@ -82,11 +90,17 @@ class Constants:
     def origin(self, index: int) -> Origin:
         """Returns what the checkpoints of a new run record about a layer."""
         checksums = {name: _checksum(constant.values) for name, constant in self._layers[index].items()}
-        return {"context": self._context, "checksums": checksums, "weights": self._weights.describe(index)}
+        sketches = {name: constant.sketch for name, constant in self._layers[index].items()}
+        weights = self._weights.describe(index)
+        return {"context": self._context, "checksums": checksums, "sketches": sketches, "weights": weights}
 
     def describe(self) -> dict[str, Any]:
         """Returns the argument of `compare_description` for a later leader."""
-        return {"context": self._context, "values": {each.label: each.values for each in self._all()}}
+        return {
+            "context": self._context,
+            "values": {each.label: each.values for each in self._all()},
+            "sketches": {each.label: each.sketch for each in self._all()},
+        }
 
     def compare_description(self, earlier: dict[str, Any]) -> None:
         """Warns about edits on a leader without a copy, which does not load the checkpoint before training."""
@@ -94,7 +108,8 @@ class Constants:
             self._compare_base_model(earlier["context"])
             for constant in self._all():
                 if constant.label in earlier["values"]:
-                    self._compare(constant, earlier["values"][constant.label], earlier["context"])
+                    sketch = earlier.get("sketches", {}).get(constant.label)
+                    self._compare(constant, earlier["values"][constant.label], sketch, earlier["context"])
             self._report()
 
     def compare_layer(self, index: int, saved: dict[str, Tensor], origin: Origin | None) -> tuple[set[str], Origin]:
@@ -103,21 +118,23 @@ class Constants:
         origin = origin or {"context": self._context, "checksums": {}}
         self._compare_base_model(origin["context"])
         self._weights.compare(index, saved, origin.get("weights", {}))
-        kept = set()
+        kept, sketches = set(), dict(origin.get("sketches", {}))
         for name, constant in self._layers[index].items():
             if name not in origin["checksums"] or not _is_plain(saved[name]):
                 continue
             values = _sample(saved[name], constant.is_class_weight)
             if _checksum(values) != origin["checksums"][name]:
                 continue  # training has changed it
-            if self._compare(constant, values, origin["context"]) and self._takes_effect(constant):
+            if name not in sketches and constant.sketch is not None:  # an earlier version wrote the checkpoint
+                sketches[name] = _sketch(saved[name])
+            if self._compare(constant, values, sketches.get(name), origin["context"]) and self._takes_effect(constant):
                 kept.add(name)
         if index == len(self._layers) - 1:
             is_seeded = origin["context"]["generator"] == self._context["generator"] and not self._is_seeded_late
             self._other_base = self._other_base or self._weights.find_edit(is_seeded, self._trainable_size)
             self._report()
         checksums = own["checksums"] | {name: each for name, each in origin["checksums"].items() if name not in kept}
-        return kept, origin | {"checksums": checksums}
+        return kept, origin | {"checksums": checksums, "sketches": own["sketches"] | sketches}
 
     def _compare_base_model(self, context: dict[str, Any]) -> None:
         """Records an edit if the weights come from another pretrained model, not merely from another path.
@@ -134,7 +151,7 @@ class Constants:
     def _all(self) -> Iterator[_Constant]:
         return (constant for layer in self._layers for constant in layer.values())
 
-    def _compare(self, constant: _Constant, old: Tensor, context: dict[str, Any]) -> bool:
+    def _compare(self, constant: _Constant, old: Tensor, old_sketch: Tensor | None, context: dict[str, Any]) -> bool:
         """Records and returns whether a constant is an edit of the `old` values, from a script with this `context`."""
         new = constant.values
         if old.shape == new.shape:
@@ -142,12 +159,13 @@ class Constants:
             if context["platform"] != self._context["platform"]:
                 tolerance = _CROSS_PLATFORM_TOLERANCE
             differs = ~torch.isclose(old, new, rtol=_VALUE_TOLERANCE, atol=0)
-            if not differs.any() or (old - new).double().norm() <= tolerance * old.double().norm():
+            is_close = not differs.any() or (old - new).double().norm() <= tolerance * old.double().norm()
+            if is_close and not _has_other_block(old_sketch, constant.sketch, max(tolerance, _PARAMETER_TOLERANCE)):
                 return False
             # The tests need enough values. The generator is weak evidence, since a script may set its seed late.
             is_seeded = context["generator"] == self._context["generator"]
             max_untested = _MIN_TESTED_VALUES if constant.is_in_loss else _MIN_ORDERED_VALUES if is_seeded else 0
-            is_presumed_edited = constant.is_in_state_dict or constant.is_class_weight or len(new) <= max_untested
+            is_presumed_edited = constant.sketch is not None or constant.is_class_weight or len(new) <= max_untested
             if not is_presumed_edited and _may_be_random(old[differs], new[differs], constant.dtype):
                 return False
         self._edited[constant.label] = constant
@@ -205,8 +223,10 @@ class _StartingWeights:
             if name not in initial or not _is_plain(saved[name]):
                 continue
             old = initial[name]
-            if new.equal(_sample(saved[name], False)):
-                self._is_continued |= not new.equal(old)
+            # A schedule-free optimizer's `eval` and `train` restore the weights only up to rounding.
+            rounding = _VALUE_TOLERANCE * new.double().norm()
+            if (new - _sample(saved[name], False)).norm() <= rounding:
+                self._is_continued |= bool((new - old).norm() > rounding)
                 continue
             self._differing.append(label)
             differs = ~torch.isclose(old, new, rtol=_CROSS_PLATFORM_TOLERANCE, atol=0)
@@ -250,7 +270,9 @@ def _find_constants(model: Model, labels: dict[Tensor, str]) -> list[dict[str, _
         frozen = {name: each for name, each in model.owned_parameters(index).items() if not each.requires_grad}
         changing = {*model.mutable_buffers[index], *model.local_buffers(index)}
         buffers = {name: buffer for name, buffer in layer.named_buffers() if name not in changing}
-        persistent = {buffer.name for buffer in buffers_of(layer) if buffer.is_persistent}
+        # PEFT freezes the original of a new, random head, and then uses only its trainable copy.
+        loaded = {name for name, each in frozen.items() if ".original_module." not in labels.get(each, name)}
+        loaded |= {it.name for it in buffers_of(layer) if it.is_persistent and it.tensor not in class_weights}
         layers.append(
             {
                 name: _Constant(
@@ -258,8 +280,8 @@ def _find_constants(model: Model, labels: dict[Tensor, str]) -> list[dict[str, _
                     tensor.shape,
                     tensor.dtype,
                     _sample(tensor, tensor in class_weights),
+                    _sketch(tensor) if name in loaded else None,
                     is_parameter=name in frozen,
-                    is_in_state_dict=name in frozen or name in persistent,
                     is_in_loss=tensor in in_loss or tensor in class_weights,
                     is_class_weight=tensor in class_weights,
                 )
@@ -295,6 +317,30 @@ def _sample(tensor: Tensor, is_complete: bool) -> Tensor:
     encoded = raw_bytes(tensor).tobytes() if is_complete else sampled_values(tensor)
     values = torch.frombuffer(bytearray(encoded), dtype=tensor.dtype)
     return (torch.view_as_real(values).flatten() if values.is_complex() else values).float().nan_to_num()
+
+
+def _sketch(tensor: Tensor) -> Tensor:
+    """Returns the norm and some projections of each block of values, which show a change to a few rows."""
+    rows = []
+    for block in tensor.detach().flatten().split(_BLOCK_ELEMENTS // (1 + tensor.is_complex())):
+        values = _sample(block.resolve_conj().resolve_neg(), True).double()
+        rows.append(torch.cat([values.norm()[None], _directions()[:, : len(values)] @ values]))
+    page_out([tensor])
+    return torch.stack(rows)
+
+
+@cache
+def _directions() -> Tensor:
+    """Returns rows of random signs. On average, the projections onto them have the norm of the projected vector."""
+    like = torch.empty(_PROJECTIONS, _BLOCK_ELEMENTS, dtype=torch.float64, device="cpu")
+    return synthetic_values(like).sign() / sqrt(_PROJECTIONS)
+
+
+def _has_other_block(old: Tensor | None, new: Tensor | None, tolerance: float) -> bool:
+    """Returns whether two results of `_sketch` show a block whose relative difference exceeds `tolerance`."""
+    if old is None or new is None or old.shape != new.shape:
+        return False
+    return bool(((old - new)[:, 1:].norm(dim=1) > _MAX_PROJECTION_ERROR * tolerance * old[:, 0]).any())
 
 
 def _checksum(values: Tensor) -> int:

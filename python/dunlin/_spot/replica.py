@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import permutations
 from math import isclose
 from operator import itemgetter
 from typing import Any, cast
@@ -541,6 +542,8 @@ class Replica:
         types = [{name: tensor.dtype for name, tensor in named.items()} for named in both]
         for expected, found in [(sorted(local), sorted(saved)), shapes, types]:
             if expected != found:
+                if isinstance(expected, dict) and isinstance(found, dict):
+                    expected, found = (dict(sorted(a.items() - b.items())) for a, b in permutations([expected, found]))
                 raise ValueError(
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
                     "resume with the same model, `split`, `autocast` and `compute_loss`, or choose another `out`"

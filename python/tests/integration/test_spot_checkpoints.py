@@ -214,6 +214,39 @@ def test_another_base_model_is_reported_whenever_the_run_resumes(size, kind, tmp
     torch.testing.assert_close(losses, make(1).train_plain())
 
 
+def large_table(changed=slice(0), scale=1.0):
+    values = torch.randn(200_000, generator=seeded(0)) * scale
+    values[changed] *= -1
+    return values
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("has_sketches", [True, False])
+def test_a_change_outside_the_sampled_values_is_reported(has_sketches, tmp_path):
+    def make(**changes):
+        return classifier(Scale(large_table(**changes), "frozen"))
+
+    losses = make().train(out=tmp_path, steps=1)
+    if not has_sketches:
+        edit_manifest(tmp_path / "saved" / "1", format=None, checksums=None)
+        for path in (tmp_path / "saved" / "1").glob("layer-*"):
+            del (state := torch.load(path))["origin"]["sketches"]
+            torch.save(state, path)
+    for steps in (2, 3):
+        with pytest.warns(UserWarning, match=r"other values of layers\[1\].values"):
+            losses += make(changed=slice(1, 8)).train(out=tmp_path, steps=steps)
+    losses += make(scale=1.0009).train(out=tmp_path)
+    torch.testing.assert_close(losses, make().train_plain())
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_unused_original_of_a_peft_head_may_be_random(tmp_path):
+    for steps in (1, 2):
+        head = nn.Linear(8, 8)
+        head.original_module = Scale(torch.randn(80, generator=seeded(steps)), "frozen")
+        classifier(head).train(out=tmp_path, steps=steps)
+
+
 @pytest.mark.filterwarnings("error", "ignore:resuming a checkpoint of a different script")
 def test_another_base_model_is_reported_if_all_weights_are_trained(tmp_path):
     def make(source, scale):
@@ -282,12 +315,21 @@ def test_a_checkpoint_without_the_origin_of_its_constants_resumes(tmp_path):
         classifier(Scale(frequencies(9))).train(out=tmp_path, steps=3)
 
 
-def compare_constants(old, new):
+def compare_constants(old, new, kind="non-persistent", platform=None):
     def constants(values, generator):
-        model = Model([Scale(values)], None, None, None, 0)
+        model = Model([Scale(values, kind)], None, None, None, 0)
         return Constants(model, GeneratorState(generator, is_unused=False), has_copy=False)
 
-    constants(new, 1).compare_description(constants(old, 2).describe())
+    earlier = constants(old, 2).describe()
+    earlier["context"]["platform"] = platform or earlier["context"]["platform"]
+    constants(new, 1).compare_description(earlier)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_changed_row_is_distinguished_from_the_rounding_of_another_platform():
+    compare_constants(large_table(), large_table().bfloat16().float(), "frozen", "another")
+    with pytest.warns(UserWarning, match="other values"):
+        compare_constants(large_table(), large_table(changed=slice(1, 200)), "frozen", "another")
 
 
 @pytest.mark.filterwarnings("error")
