@@ -199,7 +199,7 @@ def train(
     from ._spot.leader_attributes import LeaderAttributes
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
-    from ._spot.optimizers import as_schedule
+    from ._spot.optimizers import as_schedule, enter_training_mode
     from ._spot.replica import Replica
     from ._spot.side_effects import SideEffectGuard
     from ._spot.startup import prepare
@@ -231,6 +231,9 @@ def train(
     elif validate_every is not None:
         raise ValueError("validate_every needs a dataset; pass validation=")
     optimizer = optimizer or AdamW(lr=3e-4)
+    is_schedule_free = not callable(optimizer) and has_evaluation_weights(optimizer)
+    if is_schedule_free:
+        enter_training_mode(optimizer)
     run_directory = None if out is None else run_location(out, "out")
     set_hyperparameters = as_schedule(schedule, optimizer, run_directory)
     env = os.environ
@@ -373,7 +376,6 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
-        is_schedule_free = not callable(optimizer) and has_evaluation_weights(optimizer)
         if is_schedule_free:
             validate.swap_weights = leader.use_evaluation_weights
         devices.release_gpu_cache()  # the first worker shares this GPU

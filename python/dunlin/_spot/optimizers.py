@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer, lr_scheduler
 
-from .._optimizer_state import load_exactly, match_by_name, names_by_group
+from .._optimizer_state import has_evaluation_weights, load_exactly, match_by_name, names_by_group
 from .buffers import identical
 from .lazy_imports import StandardOptimizer, undecorated
 
@@ -34,12 +34,18 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
     if callable(optimizer):
         factory: OptimizerFactory = optimizer
         return factory
+    is_wrapper = any(map(_holds_optimizer, getattr(optimizer, "__dict__", {}).values()))
+    if is_wrapper and has_evaluation_weights(optimizer):
+        raise TypeError(
+            f"the optimizer {type(optimizer).__name__} wraps another, so it cannot be divided among the layers; pass a "
+            "plain one, such as AdamWScheduleFree for schedule-free training, or use dunlin.join"
+        )
     if not isinstance(optimizer, Optimizer):
         raise TypeError(
             "optimizer must be a torch.optim.Optimizer, or a function that creates one from a list of parameters, "
             f"such as dunlin.spot.AdamW(lr=3e-4), got {type(optimizer).__name__}"
         )
-    if any(map(_holds_optimizer, vars(optimizer).values())):
+    if is_wrapper:
         raise TypeError(
             f"the optimizer {type(optimizer).__name__} wraps another, so it cannot be divided among the layers; pass a "
             "function that creates it from a list of parameters"
@@ -52,6 +58,13 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
     if any("lr" not in group for group in optimizer.param_groups):
         raise TypeError(f'a parameter group of {type(optimizer).__name__} has no learning rate; set group["lr"]')
     return Restriction(optimizer)
+
+
+def enter_training_mode(optimizer: Any) -> None:
+    """Calls `train` on a schedule-free optimizer in evaluation mode, because checkpoints hold the training weights."""
+    groups = getattr(optimizer, "param_groups", [])  # its type has not been checked yet
+    if not all(settings.get("train_mode", True) for settings in [vars(optimizer), *groups]):
+        optimizer.train()
 
 
 class Restriction:

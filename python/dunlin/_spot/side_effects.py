@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._optimizer_state import has_evaluation_weights
 from .buffers import buffers_of
 from .dataset_digest import scan
 from .determinism import allowing_any_kernel
@@ -23,6 +24,8 @@ from .reachable_state import ReachableState, changed_paths, sampled_values
 from .schedule_guard import keeping_schedule
 from .step_hooks import Guard, StepHooks, is_from_script
 from .unavailable import Unavailable
+
+_SWAP_ADVICE = "call optimizer.eval() only on the result of copy.deepcopy((model, optimizer))"
 
 
 def numeric_attributes(model: Model) -> dict[str, Any]:
@@ -112,10 +115,11 @@ class SideEffectGuard:
             ):
                 yield
             if name := _first_change(tensors, _tensor_summaries(model)):
+                is_schedule_free = optimizer is not None and has_evaluation_weights(optimizer)
                 raise ValueError(
                     f"{culprit} changed or froze {name}, but it runs only on the leader and must not change the "
                     "model; call model.eval() before a forward pass. If evaluation mode itself changes the model, "
-                    "use a copy of the model, or pass validation="
+                    "use a copy of the model, or pass validation=" + f". Also, {_SWAP_ADVICE}" * is_schedule_free
                 )
             attribute = _first_change(attributes, numeric_attributes(model))
         if attribute:  # it may be only a cache or a statistic
@@ -144,9 +148,8 @@ class SideEffectGuard:
         for path in changed_paths(settings, _settings(optimizer)):
             is_option = path in settings or any(path.endswith(f"[{name!r}]") for name in keys)
             if is_option and path not in self._own_entries:
-                raise ValueError(
-                    f"{culprit} changed {path} of the optimizer, which would have no effect; pass schedule= instead"
-                )
+                advice = _SWAP_ADVICE if path.endswith("['train_mode']") else "pass schedule= instead"
+                raise ValueError(f"{culprit} changed {path} of the optimizer, which would have no effect; {advice}")
             self._own_entries.add(path)
         for path, name in changed_entries(state, state_summaries(optimizer, has_state)).items():
             if name is None or name in self._model.optimizer_entries:

@@ -729,11 +729,18 @@ def _recording_entries(model: Model, optimizer: Optimizer) -> Iterator[None]:
 def _swaps_weights(optimizer: Any) -> bool:
     if not has_evaluation_weights(optimizer):
         return False
-    weights = [weight.detach() for group in optimizer.param_groups for weight in group["params"]]
+    weights = [
+        weight.detach() for group in optimizer.param_groups for weight in group["params"] if weight.requires_grad
+    ]
+    # Both sets of weights are still equal if the first steps have a rate of 0, as those of RAdam do.
+    for weight in weights:
+        weight.mul_(2)
     before = list(map(_norm, weights))
     optimizer.eval()
     after = list(map(_norm, weights))
     optimizer.train()
+    for weight in weights:
+        weight.div_(2)
     return before != after
 
 

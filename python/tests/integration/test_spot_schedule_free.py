@@ -2,6 +2,7 @@
 
 import copy
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -80,6 +81,36 @@ def test_the_state_is_returned_after_a_resume_and_serves_another_call(tmp_path):
     torch.testing.assert_close(evaluated(program), plain(1))
     program.train()
     torch.testing.assert_close(evaluated(program), plain(2))
+
+
+def test_an_optimizer_in_evaluation_mode_is_switched_to_training(tmp_path):
+    def train(program):
+        program.optimizer.eval()
+        program.train(out=tmp_path)
+        torch.testing.assert_close(evaluated(program), plain(1))
+
+    train(program := tied())
+    with pytest.warns(UserWarning, match="nothing was trained|different script"):
+        train(program)
+
+
+def test_a_function_is_rejected_even_if_the_first_steps_change_nothing():
+    class Silent(ScheduleFreeSgd):
+        def step(self):
+            self.param_groups[0]["lr"] = 0.0
+            super().step()
+
+    with pytest.raises(ValueError, match=r"optimizer.eval\(\) swaps in"):
+        classifier(optimizer=Silent).train()
+
+
+def test_errors_name_the_alternative():
+    base = (program := tied()).optimizer
+    with pytest.raises(TypeError, match=r"wraps another.*AdamWScheduleFree"):
+        program.train(optimizer=SimpleNamespace(base=base, train=base.train, eval=base.eval))
+    for callback in (lambda _: base.eval(), lambda _: ScheduleFreeSgd.eval(base)):
+        with pytest.raises(ValueError, match=r"only on the result of copy.deepcopy"):
+            program.train(callbacks=[callback])
 
 
 def test_the_leader_of_two_stages_returns_the_state(tmp_path):
