@@ -50,6 +50,9 @@ pub const DEFAULT_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long a worker keeps trying to reconnect to an unreachable leader that cannot be replaced.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time to open one data connection, in heartbeat timeouts. Its peer is listening already, so only the network or a
+/// firewall can prevent it.
+const CONNECT_TIMEOUT_FACTOR: u32 = 6;
 /// Maximum number of ranks in a TCP cluster.
 pub const MAX_RANKS: usize = 1024;
 
@@ -61,6 +64,7 @@ pub(crate) struct Rendezvous {
     /// The addresses of the participating ranks, in rank order. There may be fewer than in the host list.
     addresses: Vec<String>,
     deadline: Deadline,
+    heartbeat_timeout: Duration,
     /// Whether waits may busy-poll, which requires a CPU core for every rank on this host.
     pub(crate) should_busy_poll: bool,
     /// How rank 0 handles join requests during the run, if the cluster can restart.
@@ -112,6 +116,7 @@ impl Rendezvous {
             detector,
             addresses,
             deadline,
+            heartbeat_timeout: heartbeat_timeout.0,
             should_busy_poll: false,
             join_policy: None,
         })
@@ -172,6 +177,7 @@ impl Rendezvous {
             detector,
             addresses,
             deadline,
+            heartbeat_timeout: welcome.heartbeat_timeout,
             should_busy_poll: false,
             join_policy: None,
         };
@@ -181,11 +187,14 @@ impl Rendezvous {
     /// Builds the data mesh. Every wait ends early if a rank fails.
     fn build_mesh(&mut self) -> Result<Vec<(usize, Connection)>> {
         let shared = self.detector.shared.clone();
-        let mut connections = BTreeMap::new();
+        let (mut connections, timeout) =
+            (BTreeMap::new(), self.heartbeat_timeout.saturating_mul(CONNECT_TIMEOUT_FACTOR));
         for rank in 0..self.identity.rank {
+            let deadline =
+                if timeout < self.deadline.remaining() { Deadline::start(timeout) } else { self.deadline };
             let name = format!("rank {rank}");
             let peer = &self.addresses[rank];
-            let stream = connect(&name, peer, Role::Data, &self.identity, self.deadline, || shared.check())?;
+            let stream = connect(&name, peer, Role::Data, &self.identity, deadline, || shared.check())?;
             connections.insert(rank, Connection::new(stream)?);
         }
         while connections.len() + 1 < self.addresses.len() {
@@ -432,6 +441,49 @@ mod tests {
         let detection = (HeartbeatTimeout(DEFAULT_JOIN_TIMEOUT), policy);
         let membership = (Quorum::new(RANKS, RANKS, DEFAULT_SETTLE_TIME), &SharedState::default());
         Rendezvous::gather(identity, listener, deadline, job, detection, membership, &mut |_| Ok(()))?.open()
+    }
+
+    #[test]
+    fn an_unreachable_worker_is_reported_long_before_the_rendezvous_timeout() {
+        let listeners = [(); 3].map(|()| HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap());
+        let leader = &listeners[0].address().unwrap().to_string();
+        let open = |rank: usize, listener: HandshakeListener| {
+            // Rank 1 advertises a port on which nothing can listen.
+            let address = if rank == 1 { "127.0.0.1:0".into() } else { listener.address()?.to_string() };
+            let identity = Identity { address, ..Identity::new(NodeId::random(), rank, 3, "token".into()) };
+            let (deadline, policy) =
+                (Deadline::start(Duration::from_secs(3600)), AbortPolicy::new(true, |_| true));
+            if rank > 0 {
+                return Rendezvous::join(identity, listener, deadline, leader, policy, |_| Ok(()))?
+                    .0
+                    .open()?
+                    .close();
+            }
+            let detection = (HeartbeatTimeout(Duration::from_secs(2)), policy);
+            let membership = (Quorum::new(3, 3, DEFAULT_SETTLE_TIME), &SharedState::default());
+            Rendezvous::gather(
+                identity,
+                listener,
+                deadline,
+                Buffer::new(),
+                detection,
+                membership,
+                &mut |_| Ok(()),
+            )?
+            .open()?
+            .close()
+        };
+        std::thread::scope(|scope| {
+            for (rank, listener) in listeners.into_iter().enumerate() {
+                scope.spawn(move || {
+                    let error = open(rank, listener).unwrap_err().to_string();
+                    assert!(
+                        error.contains("cannot reach rank 1 at 127.0.0.1:0 within 12 s"),
+                        "rank {rank}: {error}"
+                    );
+                });
+            }
+        });
     }
 
     #[test]
