@@ -47,6 +47,34 @@ fn auto_damps_from_a_million_ratings_and_100_per_item() {
     }
 }
 
+#[test]
+fn the_order_of_the_items_does_not_matter_if_frequent_users_drift_over_the_items() {
+    let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "drift", &[]));
+    let slopes: Vec<f64> = (0..24).map(|_| rng.normal()).collect();
+    let mut files = ["user,item,rating\n".to_string(), "user,item,rating\n".to_string()];
+    for day in 0..4000 {
+        for (user, slope) in slopes.iter().enumerate() {
+            let rating = 3.0 + slope * (f64::from(day) / 2000.0 - 1.0) + 0.3 * rng.normal();
+            files[usize::from(rng.below(10) == 0)] += &format!("{user},{day},{rating:.4}\n");
+        }
+    }
+    dir.write("train.csv", &files[0]).write("test.csv", &files[1]);
+    let rmse = |flags: &str| {
+        let line = format!("train mf --train train.csv --test test.csv --json {flags}");
+        dir.run_line(&line).assert_exit(0).json()["metrics"]["test_rmse"].as_f64().unwrap()
+    };
+    // One lane shuffles the items if their table is small, and otherwise sorts them.
+    let shuffled = rmse("--lanes 1");
+    assert!(shuffled < 0.35, "{shuffled}");
+    for flags in ["--lanes 6", "--lanes 1 --set rank=300"] {
+        let (damped, undamped) = (rmse(flags), rmse(&format!("{flags} --set damping=off")));
+        assert!(
+            damped < 1.05 * shuffled && undamped > 1.1 * shuffled,
+            "{flags}: {damped} and {undamped}, against {shuffled}"
+        );
+    }
+}
+
 const SAMPLE: &str =
     "train mf --train sample:ratings --test sample:ratings-test --set rank=8 --compute-ns 20";
 

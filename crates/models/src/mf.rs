@@ -17,7 +17,8 @@
 //! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed updates
 //! diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
 //!
-//! On large data, and with stale reads or too few clocks, frequent items get a lower learning rate; see `damping.rs`.
+//! On large data, on several lanes that rotate the items, and with stale reads or too few clocks, frequent items get a lower
+//! learning rate. So do frequent users if the items are visited in order; see `damping.rs`.
 //!
 //! A row stores the factors followed by the bias, so that one fetch retrieves both.
 
@@ -36,7 +37,7 @@ use crate::exports::factors_tsv;
 use crate::radix_sort::sort_indices;
 use crate::staleness::concurrent_clocks;
 use als::{AlsState, Layout};
-use damping::{Damping, MAX_GAIN, Multipliers, max_stable_rate_sum, overshoots};
+use damping::{Damping, FrequentUsers, MAX_GAIN, Multipliers, max_stable_rate_sum, overshoots};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{
@@ -45,7 +46,7 @@ use dunlin::algorithm::{
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
-use kernel::Pass;
+use kernel::{Pass, Step};
 use predict::{Model, Rows, predict};
 pub(crate) use settings::Options;
 use settings::outlier_warning;
@@ -100,6 +101,8 @@ pub struct Mf {
     staleness_warning: OnceLock<Option<&'static str>>,
     /// The items' learning rate multipliers, if the survey has found that any are needed.
     multipliers: OnceLock<Multipliers>,
+    /// The result of the survey, if users are damped.
+    frequent_users: OnceLock<FrequentUsers>,
     /// Whether the survey has found that the ratings depend on the items' indices; see `item_trend.rs`.
     has_item_trend: OnceLock<bool>,
 }
@@ -259,11 +262,12 @@ impl Build<Mf> for Options {
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
             first_epoch: 0,
-            reduces_noise: self.damping.applies_to(shape),
+            reduces_noise: self.damping.applies_to(shape, strategy == StrategyKind::Rotation && lanes > 1),
             damping: self.damping,
             staleness_warning: OnceLock::new(),
             concurrent_clocks: concurrent_clocks(context),
             multipliers: OnceLock::new(),
+            frequent_users: OnceLock::new(),
             has_item_trend: OnceLock::new(),
         };
         let plan = model.plan();
@@ -320,6 +324,11 @@ impl Algorithm for Mf {
             if self.damping != Damping::Off {
                 (clocks, max_rate_sum) = (data.clocks_per_epoch(clocks), limit);
             }
+        }
+        let visits_items_in_order = (self.rotates && data.lanes > 1) || !self.fits_in_cache();
+        if visits_items_in_order && self.damping != Damping::Off {
+            let frequent_users = FrequentUsers::find(data, rate)?;
+            self.frequent_users.get_or_init(|| frequent_users);
         }
         if self.reduces_noise || max_rate_sum.is_finite() {
             let counts = data.column_counts(self.items)?;
@@ -409,17 +418,23 @@ impl Algorithm for Mf {
         }
         let epoch = self.first_epoch + unit.epoch;
         let rate = self.config.rate_at(epoch);
+        let unit_step = Step::new(rate, self.config.regularisation, self.unit);
+        if let Some(users) = self.frequent_users.get()
+            && local.user_steps.as_ref().is_none_or(|(cached, _)| *cached != epoch)
+        {
+            local.user_steps = Some((epoch, users.steps(unit.block, epoch, unit_step)));
+        }
+        let user_steps = local.user_steps.as_ref().filter(|(_, steps)| !steps.is_empty());
         let pass = Pass {
             users: &ratings.users,
             items: &ratings.items,
             ratings: &ratings.ratings,
             rank: self.config.rank,
             mean: self.mean,
-            rate: rate as f32,
-            factor_rate: rate as f32 / self.unit,
-            shrinkage: (1.0 - rate * self.config.regularisation) as f32,
+            unit_step,
             prefetches: !self.fits_in_cache(),
             damping: self.multipliers.get().map(|multipliers| multipliers.in_epoch(epoch, rate)),
+            user_steps: user_steps.map(|(_, steps)| (unit.block.first_row as u32, &steps[..])),
         };
         let loss = kernel::run(self.isa, &pass, params.tables_mut([USERS, ITEMS]));
         let count = ratings.ratings.len() as f64;

@@ -16,7 +16,7 @@ pub mod sums;
 pub use dunlin_os::memory::{prefer_huge_pages, prefetch, prefetch_at, prefetch_slice, vec_to_fill};
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};
-pub use handle::{Table, TableMut};
+pub use handle::{StridedRows, Table, TableMut};
 pub use storage::{AlignedVec, Element, Storage};
 
 use serde::{Deserialize, Serialize};

@@ -246,7 +246,7 @@ fn row_products(columns: ChunksExact<f64>, first: usize, row: usize) -> [f64; CH
     sums
 }
 
-/// Per-block state of the ALS solver.
+/// Per-block state of the solvers. Nothing in it is saved.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct AlsState {
     /// Sums of the block's users, accumulated during an epoch. Empty between epochs.
@@ -255,6 +255,9 @@ pub struct AlsState {
     /// Each cell's ratings grouped by user and by item, cached unless the data is on disk.
     #[serde(skip)]
     orders: Vec<[Option<RowGroups>; 2]>,
+    /// For SGD: an epoch, and the result of `FrequentUsers::steps` in it.
+    #[serde(skip)]
+    pub(super) user_steps: Option<(usize, Vec<super::kernel::Step>)>,
 }
 
 impl Mf {

@@ -46,7 +46,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "damping",
             "auto, on or off",
             "for solver=sgd: lower the learning rate of items with over 1,000 ratings; auto does so from a \
-             million ratings in total and 100 per item. Both also lower the rates at which the summed updates of lanes \
+             million ratings in total and 100 per item, and on several lanes under rotation. Both also damp frequent \
+             users if the items are visited in order, and lower the rates at which the summed updates of lanes \
              would overshoot",
         )
         .before("off"),

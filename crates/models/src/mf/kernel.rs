@@ -8,7 +8,7 @@ use super::damping::EpochMultipliers;
 use super::dot::{Avx, Avx512};
 use super::dot::{Dot, Portable};
 use dunlin::TableMut;
-use dunlin::table::prefetch_slice;
+use dunlin::table::{StridedRows, prefetch_slice};
 use dunlin_math::isa::Isa;
 
 /// The prefetch distance in ratings: roughly the memory latency divided by the time of one update.
@@ -24,34 +24,28 @@ pub(super) struct Pass<'a> {
     pub(super) rank: usize,
     /// Mean of all training ratings.
     pub(super) mean: f32,
-    /// The learning rate for biases.
-    pub(super) rate: f32,
-    /// The learning rate for factors.
-    pub(super) factor_rate: f32,
-    /// The weight-decay multiplier, 1 − rate · λ.
-    pub(super) shrinkage: f32,
+    /// The undamped step for an error of 1.
+    pub(super) unit_step: Step,
     /// Whether to prefetch rows, which helps when the tables exceed the cache.
     pub(super) prefetches: bool,
     pub(super) damping: Option<EpochMultipliers<'a>>,
+    /// The first user of the block and the `unit_step` of each, if some are damped.
+    pub(super) user_steps: Option<(u32, &'a [Step])>,
 }
 
 impl Pass<'_> {
-    /// Returns the steps of the user and of the `item` for a rating with this `error`.
+    /// Returns the steps of the `user` and of the `item` for a rating with this `error`.
     #[inline(always)]
-    fn steps(&self, item: u32, error: f32) -> [Step; 2] {
-        let step =
-            Step { factor: self.factor_rate * error, bias: self.rate * error, shrinkage: self.shrinkage };
-        let Some(damping) = self.damping else { return [step; 2] };
-        let multiplier = damping.of(item);
-        let shrinkage = multiplier.mul_add(step.shrinkage - 1.0, 1.0);
-        [
-            step,
-            Step {
-                factor: multiplier * self.factor_rate * error,
-                bias: multiplier * self.rate * error,
-                shrinkage,
-            },
-        ]
+    fn steps(&self, user: u32, item: u32, error: f32) -> [Step; 2] {
+        let user_step = match self.user_steps {
+            Some((first_user, steps)) => steps[user.wrapping_sub(first_user) as usize],
+            None => self.unit_step,
+        };
+        let item_step = match self.damping {
+            Some(damping) => self.unit_step.damped(damping.of(item)),
+            None => self.unit_step,
+        };
+        [user_step.for_error(error), item_step.for_error(error)]
     }
 }
 
@@ -60,14 +54,31 @@ impl Pass<'_> {
 /// ```text
 /// p ← shrinkage · p + factor · q        b ← shrinkage · b + bias
 /// ```
-#[derive(Clone, Copy)]
-struct Step {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
     factor: f32,
     bias: f32,
     shrinkage: f32,
 }
 
 impl Step {
+    /// Returns the step for an error of 1, given the learning rate, the penalty λ and the rating scale.
+    pub(super) fn new(rate: f64, penalty: f64, unit: f32) -> Step {
+        Step { factor: rate as f32 / unit, bias: rate as f32, shrinkage: (1.0 - rate * penalty) as f32 }
+    }
+
+    /// Returns this step with its learning rate scaled by `multiplier`.
+    #[inline(always)]
+    pub(super) fn damped(self, multiplier: f32) -> Step {
+        let shrinkage = multiplier.mul_add(self.shrinkage - 1.0, 1.0);
+        Step { factor: multiplier * self.factor, bias: multiplier * self.bias, shrinkage }
+    }
+
+    #[inline(always)]
+    fn for_error(self, error: f32) -> Step {
+        Step { factor: self.factor * error, bias: self.bias * error, ..self }
+    }
+
     #[inline(always)]
     fn apply_to_factor(self, p: f32, q: f32) -> f32 {
         self.factor.mul_add(q, self.shrinkage * p)
@@ -116,38 +127,51 @@ fn run_avx2(pass: &Pass, tables: Tables) -> f64 {
 fn dispatch_rank<D: Dot>(pass: &Pass, tables: Tables) -> f64 {
     let bias = tables[0].row(0).len() > pass.rank;
     match (pass.rank, bias) {
-        (8, true) => fixed_rank::<D, 8, 9>(pass, tables),
-        (16, true) => fixed_rank::<D, 16, 17>(pass, tables),
-        (32, true) => fixed_rank::<D, 32, 33>(pass, tables),
-        (64, true) => fixed_rank::<D, 64, 65>(pass, tables),
-        (128, true) => fixed_rank::<D, 128, 129>(pass, tables),
-        (8, false) => fixed_rank::<D, 8, 8>(pass, tables),
-        (16, false) => fixed_rank::<D, 16, 16>(pass, tables),
-        (32, false) => fixed_rank::<D, 32, 32>(pass, tables),
-        (64, false) => fixed_rank::<D, 64, 64>(pass, tables),
-        (128, false) => fixed_rank::<D, 128, 128>(pass, tables),
+        (8, true) => fixed_rank::<D, 8, 9, 16>(pass, tables),
+        (16, true) => fixed_rank::<D, 16, 17, 24>(pass, tables),
+        (32, true) => fixed_rank::<D, 32, 33, 40>(pass, tables),
+        (64, true) => fixed_rank::<D, 64, 65, 80>(pass, tables),
+        (128, true) => fixed_rank::<D, 128, 129, 144>(pass, tables),
+        (8, false) => fixed_rank::<D, 8, 8, 8>(pass, tables),
+        (16, false) => fixed_rank::<D, 16, 16, 16>(pass, tables),
+        (32, false) => fixed_rank::<D, 32, 32, 32>(pass, tables),
+        (64, false) => fixed_rank::<D, 64, 64, 64>(pass, tables),
+        (128, false) => fixed_rank::<D, 128, 128, 128>(pass, tables),
         _ => any_rank::<D>(pass, tables),
     }
 }
 
-/// Runs the loop for `F` factors in rows of `W` columns.
+/// Runs the loop for `F` factors in rows of `W` columns with the stride `S`.
 #[inline(always)]
-fn fixed_rank<D: Dot, const F: usize, const W: usize>(pass: &Pass, tables: Tables) -> f64 {
-    // Each arm gets its own copy of the loop, so that a pass without damping pays nothing for it.
-    let undamped = Pass { damping: None, ..*pass };
-    match (pass.prefetches, pass.damping) {
-        (true, None) => fixed_rank_loop::<D, F, W, true>(undamped, tables),
-        (false, None) => fixed_rank_loop::<D, F, W, false>(undamped, tables),
-        (true, Some(_)) => fixed_rank_loop::<D, F, W, true>(*pass, tables),
-        (false, Some(_)) => fixed_rank_loop::<D, F, W, false>(*pass, tables),
+fn fixed_rank<D: Dot, const F: usize, const W: usize, const S: usize>(pass: &Pass, tables: Tables) -> f64 {
+    match pass.prefetches {
+        true => dispatch_damping::<D, F, W, S, true>(*pass, tables),
+        false => dispatch_damping::<D, F, W, S, false>(*pass, tables),
+    }
+}
+
+/// Inlines a copy of the loop for each kind of damping, so that a pass pays only for those that it uses.
+#[inline(always)]
+fn dispatch_damping<D: Dot, const F: usize, const W: usize, const S: usize, const PREFETCH: bool>(
+    pass: Pass,
+    tables: Tables,
+) -> f64 {
+    match (pass.damping, pass.user_steps) {
+        (None, None) => {
+            fixed_rank_loop::<D, F, W, S, PREFETCH>(Pass { damping: None, user_steps: None, ..pass }, tables)
+        }
+        (Some(_), None) => fixed_rank_loop::<D, F, W, S, PREFETCH>(Pass { user_steps: None, ..pass }, tables),
+        (None, Some(_)) => fixed_rank_loop::<D, F, W, S, PREFETCH>(Pass { damping: None, ..pass }, tables),
+        (Some(_), Some(_)) => fixed_rank_loop::<D, F, W, S, PREFETCH>(pass, tables),
     }
 }
 
 #[inline(always)]
-fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>(
+fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const S: usize, const PREFETCH: bool>(
     pass: Pass,
-    [mut users, mut items]: Tables,
+    [users, items]: Tables,
 ) -> f64 {
+    let (mut users, mut items) = (StridedRows::<_, S>::new(users), StridedRows::<_, S>::new(items));
     let count = pass.ratings.len();
     let (user_ids, item_ids) = (&pass.users[..count], &pass.items[..count]);
     let mut loss = 0.0;
@@ -156,12 +180,12 @@ fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>
             prefetch_slice(&users.row(user_ids[index + PREFETCH_DISTANCE] as usize)[..W]);
             prefetch_slice(&items.row(item_ids[index + PREFETCH_DISTANCE] as usize)[..W]);
         }
-        let p = users.array_mut::<W>(user_ids[index] as usize);
-        let q = items.array_mut::<W>(item_ids[index] as usize);
+        let p = users.row_mut(user_ids[index] as usize);
+        let q = items.row_mut(item_ids[index] as usize);
         // Subtract the terms that do not depend on the dot product first, to hide its latency.
         let bias = if W > F { pass.mean + p[F] + q[F] } else { pass.mean };
         let error = (pass.ratings[index] - bias) - D::dot(&p[..F], &q[..F]);
-        update::<F, W>(p, q, pass.steps(item_ids[index], error));
+        update::<F, W, S>(p, q, pass.steps(user_ids[index], item_ids[index], error));
         loss += f64::from(error) * f64::from(error);
     }
     loss
@@ -178,7 +202,7 @@ fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
             _ => pass.mean,
         };
         let error = (rating - bias) - D::dot(&p[..pass.rank], &q[..pass.rank]);
-        let [user_step, item_step] = pass.steps(*item, error);
+        let [user_step, item_step] = pass.steps(*user, *item, error);
         for (p, q) in p[..pass.rank].iter_mut().zip(&mut q[..pass.rank]) {
             (*p, *q) = (user_step.apply_to_factor(*p, *q), item_step.apply_to_factor(*q, *p));
         }
@@ -192,7 +216,11 @@ fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
 
 /// Updates the row `p` of a user and the row `q` of an item.
 #[inline(always)]
-fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], [user, item]: [Step; 2]) {
+fn update<const F: usize, const W: usize, const S: usize>(
+    p: &mut [f32; S],
+    q: &mut [f32; S],
+    [user, item]: [Step; 2],
+) {
     for c in 0..F {
         (p[c], q[c]) = (user.apply_to_factor(p[c], q[c]), item.apply_to_factor(q[c], p[c]));
     }

@@ -70,7 +70,7 @@ fn scalar_epoch(
     config: &Config,
     mean: f32,
     epoch: usize,
-    item_multiplier: impl Fn(u32) -> f32,
+    multipliers: impl Fn(u32, u32) -> [f32; 2],
 ) {
     let rate = config.rate_at(epoch);
     let (keep, rate) = ((1.0 - rate * config.regularisation) as f32, rate as f32);
@@ -89,9 +89,8 @@ fn scalar_epoch(
             }
             let bias = if config.bias { mean + p[config.rank] + q[config.rank] } else { mean };
             let error = (data.ratings[at] - bias) - sums[0];
-            let step = rate * error;
-            let multiplier = item_multiplier(data.items[at]);
-            let (item_step, item_keep) = (multiplier * rate * error, multiplier.mul_add(keep - 1.0, 1.0));
+            let [(step, keep), (item_step, item_keep)] = multipliers(data.users[at], data.items[at])
+                .map(|multiplier| (multiplier * rate * error, multiplier.mul_add(keep - 1.0, 1.0)));
             for c in 0..config.rank {
                 (p[c], q[c]) = (step.mul_add(q[c], keep * p[c]), item_step.mul_add(p[c], item_keep * q[c]));
             }
@@ -121,6 +120,7 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
             if is_damped {
                 model.algorithm.multipliers =
                     Multipliers::new(&counts, config.rate, true, f64::INFINITY).unwrap().into();
+                model.algorithm.frequent_users = FrequentUsers(vec![(29, 0.125)]).into();
             }
             let rows = |model: &Serial<Mf>| {
                 [(USERS, 31), (ITEMS, 17)].map(|(table, rows)| -> Vec<Vec<f32>> {
@@ -133,9 +133,14 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
                 for epoch in [0, 1] {
                     let order = dunlin::placement::block_order(7, 0, epoch, model.blocks().len());
                     let blocks: Vec<Block> = order.iter().map(|at| model.blocks()[*at].clone()).collect();
-                    let multiplier =
-                        |item: u32| if is_damped { damping[item as usize % 4].1[epoch] } else { 1.0 };
-                    scalar_epoch(&mut rows, &blocks, &config, mean, epoch, multiplier);
+                    let multipliers = |user: u32, item: u32| match is_damped {
+                        true => [
+                            if user == 29 { [0.5, 0.25][epoch] } else { 1.0 },
+                            damping[item as usize % 4].1[epoch],
+                        ],
+                        false => [1.0; 2],
+                    };
+                    scalar_epoch(&mut rows, &blocks, &config, mean, epoch, multipliers);
                 }
                 rows
             });

@@ -65,6 +65,45 @@ pub struct TableMut<'a, T> {
     pub(super) width: usize,
 }
 
+/// A [`TableMut`] whose stride is a constant, so that finding a row takes a single bounds check and no multiplication.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct StridedRows<'a, T, const STRIDE: usize> {
+    /// The available rows and their flags, starting with row `first`.
+    rows: &'a mut [[T; STRIDE]],
+    touched: &'a mut [u8],
+    first: usize,
+}
+
+impl<'a, T: Element, const STRIDE: usize> StridedRows<'a, T, STRIDE> {
+    /// Converts `table`.
+    ///
+    /// # Panics
+    /// Panics if its stride is not `STRIDE`.
+    #[inline(always)]
+    pub fn new(table: TableMut<'a, T>) -> Self {
+        assert_eq!(table.stride, STRIDE, "the table has another stride");
+        let first = table.offset / STRIDE;
+        let (rows, touched) = (table.values.as_chunks_mut().0, &mut table.touched[first..]);
+        let count = rows.len().min(touched.len());
+        StridedRows { rows: &mut rows[..count], touched: &mut touched[..count], first }
+    }
+
+    /// Returns row `row` with its padding.
+    #[inline(always)]
+    pub fn row(&self, row: usize) -> &[T; STRIDE] {
+        &self.rows[row.wrapping_sub(self.first)]
+    }
+
+    /// Returns row `row` with its padding, for writing.
+    #[inline(always)]
+    pub fn row_mut(&mut self, row: usize) -> &mut [T; STRIDE] {
+        let index = row.wrapping_sub(self.first);
+        self.touched[index] = 1;
+        &mut self.rows[index]
+    }
+}
+
 impl<T: Element> TableMut<'_, T> {
     /// Returns row `row`.
     #[inline(always)]
