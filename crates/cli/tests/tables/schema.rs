@@ -76,6 +76,22 @@ fn every_row_gets_a_prediction_or_an_error() {
 }
 
 #[test]
+fn training_counts_the_rows_without_any_value() {
+    let dir = TestDir::new();
+    dir.write("gaps.csv", "x,y\n1,1\n,\n\n5,\n\"\",\"\"\n2,4\n").write("padded.csv", "x,y\n1,1\n2,4\n,\n");
+    let stderr = |line: &str| {
+        dunlin(&dir, &format!("train kmeans --set clusters=2 --train {line}")).assert_exit(0).err
+    };
+    for missing in ["mean", "drop"] {
+        assert_contains(
+            &stderr(&format!("gaps.csv --missing {missing}")),
+            "skipped 2 rows in which every field is empty",
+        );
+    }
+    assert!(!stderr("padded.csv").contains("skipped"));
+}
+
+#[test]
 fn a_single_column_is_not_split_and_may_have_gaps() {
     let dir = trained("x;label\n1,5;a\n4,5;b\n", "softmax --missing mean");
     assert_eq!(predict(&dir, "x\n1,5\n\n2,5\n", ""), predict(&dir, "x\n1.5\n3\n2.5\n", ""));

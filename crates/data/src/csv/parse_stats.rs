@@ -40,6 +40,8 @@ pub(super) struct ParseStats {
     /// The number of lines of text below the table.
     pub(super) footnotes: u64,
     pub(super) trailing_empty_rows: u64,
+    /// The number of rows without any value that training or evaluation has skipped, excluding blank lines.
+    pub(super) skipped_empty_rows: u64,
     /// The number of rows that start with one of [`TOTAL_ROW_LABELS`].
     pub(super) totals_row_count: u64,
     pub(super) endings: Vec<Ending>,
@@ -77,6 +79,7 @@ impl ParseStats {
         self.repeated_headers += next.repeated_headers;
         self.footnotes += next.footnotes;
         self.trailing_empty_rows += next.trailing_empty_rows;
+        self.skipped_empty_rows += next.skipped_empty_rows;
         self.totals_row_count += next.totals_row_count;
         self.endings.extend(next.endings);
         self
@@ -96,6 +99,11 @@ impl ParseStats {
     /// Returns the warnings about dropped rows.
     pub(super) fn row_warnings(&self, plan: &Plan, missing: Missing) -> Vec<String> {
         let mut warnings = Vec::new();
+        // In a table that may have no missing values, such rows are only a spreadsheet's padding.
+        if self.skipped_empty_rows > 0 && missing != Missing::Refuse {
+            let rows = count_with_noun(self.skipped_empty_rows, "row");
+            warnings.push(format!("skipped {rows} in which every field is empty"));
+        }
         if missing == Missing::Mean && !self.dropped_rows.is_empty() {
             let missing_field = if plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
             let rows = count_with_noun(self.dropped_rows.len() as u64, "row");

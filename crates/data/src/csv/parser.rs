@@ -264,6 +264,7 @@ impl<'a> RowParser<'a> {
     /// other. Files often end in empty rows, however, and those must not cause an error.
     fn empty_row(&mut self, is_blank_line: bool) -> ParseResult<()> {
         if self.reader.purpose != Purpose::Prediction {
+            self.stats.skipped_empty_rows += u64::from(!is_blank_line);
             return Ok(());
         }
         self.pending_empty_rows.get_or_insert((self.lines, 0)).1 += 1;

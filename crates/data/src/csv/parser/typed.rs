@@ -193,7 +193,10 @@ impl<'a> BatchParser<'a> {
             }
             if skips_empty_rows {
                 match batch.scalars().map(|column| column.get(row)).find(|cell| *cell != Cell::Null) {
-                    None => continue,
+                    None => {
+                        self.parser.stats.skipped_empty_rows += 1;
+                        continue;
+                    }
                     Some(Cell::Text(text)) => self.parser.record_first_value(text.as_bytes()),
                     Some(_) => self.parser.record_first_value(b""),
                 }
