@@ -73,7 +73,9 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<Vec<St
             true => {
                 format!("this is a Parquet or Arrow file, but {file} is text; select one kind with a pattern")
             }
-            false => format!("{problem}; all files of a dataset must have the same columns"),
+            false => {
+                format!("{problem}; all files of a dataset must have the same columns, in the same order")
+            }
         }))
     };
     if dialect.width != first.width {

@@ -83,7 +83,8 @@ fn input_object_versions(run: &Run) -> Result<BTreeMap<String, String>> {
 /// Returns the error for a worker whose `kind` of data in `source` differs from the leader's.
 pub(super) fn mismatch(kind: &str, source: &str) -> Error {
     Error::Data(format!(
-        "the {kind} data in {source} differs from that of rank 0; use the same copy on every host, or keep it only on rank 0"
+        "the {kind} data in {source} differs from that of rank 0; files with the same name must be identical on \
+         all hosts, so give different parts different names, or replace an outdated copy"
     ))
 }
 
