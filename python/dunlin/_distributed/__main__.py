@@ -42,7 +42,8 @@ def run(flags: str, command: list[str]) -> None:
     try:
         exit_code = _run_to_end(command, backend)
     except BaseException:
-        if backend.job.has_finished:
+        # The script of every survivor may raise because a rank has failed, as when it reads that rank's file.
+        if backend.job.has_finished or (backend.job.failed_ranks and backend.job.failure is None):
             _save_on_rank_0(backend.job)
         if backend.job.failure is None:
             raise
@@ -79,7 +80,7 @@ def _run_to_end(command: list[str], backend: Backend) -> int:
 
 
 def _save_on_rank_0(job: Job) -> None:
-    """Save the state of a script that has ended without its result, although no rank has seen a failure."""
+    """Save the state of a script that has ended without its result, although no other rank may notice that."""
     if job.group.rank == 0 and not job.is_stepping:
         job.save_state()
 

@@ -93,7 +93,7 @@ class Backend:
         _call_before(Join, "__init__", self._before_join)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
         _wrap([DistributedDataParallel], "_find_common_rank", self._choose_source)
-        if settings.options.interval or settings.compression != "f32":
+        if settings.replaces_reduction:
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
         if settings.options.interval:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
@@ -109,6 +109,8 @@ class Backend:
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
+            scaler_type = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)  # PyTorch 2.3
+            _wrap([scaler_type], "_maybe_opt_step", self._step_unless_overflowed)
             outer_momentum.install()
         StepHooks(self._before_step, self._after_step)
         Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
@@ -173,7 +175,16 @@ class Backend:
     ) -> None:
         if sys._getframe(2).f_globals.get("__name__") == CHECKPOINT_MODULE:
             return for_checkpoints(self.job, *args, **kwargs)
-        return original(*args, **kwargs)
+        # PyTorch gathers the sizes and then the bytes. After a failure in between, they belong to different objects.
+        while True:
+            participants = self.job.group.participants
+            try:
+                original(*args, **kwargs)
+            except Exception:
+                if self.job.failure is not None or self.job.group.participants == participants:
+                    raise
+            if self.job.group.participants == participants:
+                return None
 
     def _create_group(self, *_: Any) -> ElasticProcessGroup:
         is_default_group = not dist.is_initialized()
@@ -186,6 +197,11 @@ class Backend:
         if (caller := sys._getframe(2)).f_globals.get("__name__") == _REPLICATE_MODULE:
             self._adopt_replicated(ddp, caller.f_locals["module"])
         job, model = self.job, self._model_of(ddp)
+        if getattr(ddp, "_use_python_reducer", False) and self._settings.replaces_reduction:
+            raise NotImplementedError(
+                'dunlin: --compression, local SGD and DiLoCo do not support optimize_ddp="python_reducer"; remove '
+                "that setting of torch._dynamo.config, or use only --strategy allreduce"
+            )
         for name, parameter in model.named_parameters():
             if name in ddp.parameters_to_ignore and parameter.requires_grad:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
@@ -310,6 +326,21 @@ class Backend:
             ddp = self._new_models.pop()
             setattr(ddp, _buffer_option(ddp), False)
         return closure if self._local_sgd is None else self._local_sgd.before_step(optimizer, closure)
+
+    def _step_unless_overflowed(
+        self, original: Callable[..., Any], scaler: object, optimizer: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Count a step that `scaler` skips as one without an update, because local gradients overflow independently."""
+        steps = self.job.training.progress.steps
+        result = original(scaler, optimizer, *args, **kwargs)
+        if self.job.training.progress.steps == steps and self._local_sgd is not None:
+            # A wrapper such as Lookahead shares its groups with the optimizer whose steps are counted.
+            known = [*self.job.training.optimizers, *self._optimizers]
+            sharing = (each for each in known if getattr(each, "param_groups", None) is optimizer.param_groups)
+            if isinstance(inner := next(sharing, optimizer), Optimizer):
+                self._before_step(inner, None)
+                self._after_step(inner)
+        return result
 
     def _check_step_without_ddp(self) -> None:
         """Accept a local step, such as a warm-up, but not one with gradients that the script may have averaged."""

@@ -35,7 +35,7 @@ class JobFailed(RuntimeError):
 
 
 class _Withdrawn(Exception):
-    """This rank has ended with an exception, and the others are still running."""
+    """An exception or a signal has taken this rank to another operation than the others, so it counts as failed."""
 
 
 class Job:
@@ -117,17 +117,8 @@ class Job:
             headers = self._gather_headers({"operation": operation, **position, **fields}, payload())
             if _has_request(headers):
                 return headers, None
-            if other := next((other for other in headers if other["operation"] != headers[0]["operation"]), None):
-                if fields.get("has_exception"):
-                    raise _Withdrawn
-                if any(header.get("has_exception") for header in headers):
-                    raise Interrupted
-                raise Mismatch(
-                    f"rank {headers[0]['rank']} is in {headers[0]['operation']}, but rank {other['rank']} is in "
-                    f"{other['operation']}. All ranks must run the same collectives in the same order, even "
-                    "asynchronous ones in different process groups, and under local SGD or DiLoCo equally many "
-                    "optimizer steps"
-                )
+            if any(header["operation"] != headers[0]["operation"] for header in headers):
+                self._resolve_mismatch(operation, headers)
             return headers, collectives(headers)
 
         with self.communicating():
@@ -167,12 +158,15 @@ class Job:
         with self._lock:
             self.check()
             was_communicating, self.is_communicating = self.is_communicating, True
+            handled = _handled_error()
             try:
                 yield
-            except RuntimeError as error:
+            except (RuntimeError, _Withdrawn) as error:
                 if was_communicating:
                     raise
-                self.fail(str(error).removeprefix("dunlin: "))
+                reason = str(error).removeprefix("dunlin: ")
+                # The script's exception is probably the real problem, so its traceback must remain.
+                raise self._stop(reason, saves=not isinstance(error, _Withdrawn)) from handled
             except BaseException as error:
                 # The other ranks would take the next message for the rest of the interrupted collective.
                 if isinstance(error, KeyboardInterrupt) or _is_ended_by_signal():
@@ -233,9 +227,8 @@ class Job:
             if self.group.rank != 0:
                 self.set_timeout(max(self._timeout, timedelta(seconds=self.settings.options.timeout)))
             is_signaled = _is_ended_by_signal() or is_sigterm_exit(sys.exc_info()[1])
-            has_exception = is_signaled or isinstance(sys.exc_info()[1], Exception)
             try:
-                self.barrier(f"the end of the script{steps}", has_exception=has_exception, needs_weights=False)
+                self.barrier(f"the end of the script{steps}", is_leaving=True, needs_weights=False)
             except (_Withdrawn, RuntimeError) as error:
                 # After a signal, the other ranks may have ended already.
                 if isinstance(error, RuntimeError) and not is_signaled:
@@ -258,11 +251,43 @@ class Job:
         if self._must_stop and self.failure is None and not self.is_communicating:
             self._stop("rank 0 has failed, or fewer than --min-workers ranks remain")
 
-    def _stop(self, reason: str) -> JobFailed:
+    def _stop(self, reason: str, *, saves: bool = True) -> JobFailed:
         self.failure = JobFailed(f"dunlin: rank {self.group.rank} cannot continue: {reason}")
         self.group.close()
-        self.save_state()
+        if saves:
+            self.save_state()
         return self.failure
+
+    def _resolve_mismatch(self, operation: str, headers: list[Header]) -> NoReturn:
+        """Exclude the ranks that an exception or a signal has put out of step. Without such ranks, end the job.
+
+        Scripts use collectives while they clean up, as Lightning does for a checkpoint after an exception.
+        """
+        first = headers[0]
+        causes = {each["rank"]: each["cause"] for each in self._gather_headers({"cause": _describe_disruption()}, b"")}
+        withdrawn = [
+            header["rank"]
+            for header in headers
+            if causes[header["rank"]] and (header.get("is_leaving") or header["operation"] != first["operation"])
+        ]
+        if self.group.rank in withdrawn:
+            raise _Withdrawn(
+                f"it started {operation} while handling {causes[self.group.rank]}, but rank {first['rank']} is in "
+                f"{first['operation']}. The other ranks treat it as failed"
+            )
+        if withdrawn:
+            raise Interrupted
+        other = next(header for header in headers if header["operation"] != first["operation"])
+        explanation = (
+            f"Rank {first['rank']} is handling {causes[first['rank']]}"
+            if causes[first["rank"]]
+            else "All ranks must run the same collectives in the same order, even asynchronous ones in different "
+            "process groups, and under local SGD or DiLoCo equally many optimizer steps"
+        )
+        raise Mismatch(
+            f"rank {first['rank']} is in {first['operation']}, but rank {other['rank']} is in {other['operation']}. "
+            + explanation
+        )
 
     def _report_skipped(self) -> None:
         for rank in self.failed_ranks:
@@ -278,6 +303,20 @@ class Job:
 def is_sigterm_exit(error: BaseException | None) -> bool:
     """Return whether Lightning has stopped training after ``SIGTERM``, with a `SystemExit` that has no exit code."""
     return isinstance(error, SystemExit) and type(error).__name__ == "SIGTERMException"
+
+
+def _handled_error() -> BaseException | None:
+    """Return the exception that the script is handling, unless that is a successful exit."""
+    error = sys.exc_info()[1]
+    return None if isinstance(error, GeneratorExit) or (isinstance(error, SystemExit) and not error.code) else error
+
+
+def _describe_disruption() -> str | None:
+    """Name the signal or exception that the script is handling, if any."""
+    if _is_ended_by_signal() or is_sigterm_exit(sys.exc_info()[1]):
+        return "a signal"
+    error = _handled_error()
+    return None if error is None else type(error).__name__
 
 
 def _is_ended_by_signal() -> bool:

@@ -35,6 +35,11 @@ class Settings:
             "such as diloco:100. The other strategies need dunlin.join"
         )
 
+    @property
+    def replaces_reduction(self) -> bool:
+        """Whether a communication hook replaces the all-reduce of ``DistributedDataParallel``."""
+        return bool(self.options.interval) or self.compression != "f32"
+
     @cached_property
     def options(self) -> Options:
         """The equivalent arguments of `dunlin.join`."""

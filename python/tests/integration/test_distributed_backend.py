@@ -196,8 +196,11 @@ def train_ddp(steps, before_step=None, end=None, width=16):
     return parameters(model), handler.buffer
 
 
-def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, width=16, inner_momentum=0.5):
-    """Train three replicas in this process. From the step `failed_at` on, rank 1 no longer contributes."""
+def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, width=16, inner_momentum=0.5, skipped=()):
+    """Train three replicas in this process. From the step `failed_at` on, rank 1 no longer contributes.
+
+    `skipped` has pairs of a rank and a step that it does not take.
+    """
     models = {rank: mlp(width=width) for rank in range(3)}
     optimizers = {rank: torch.optim.SGD(model.parameters(), 0.1, inner_momentum) for rank, model in models.items()}
     anchor, velocity = nn.utils.parameters_to_vector(models[0].parameters()).detach(), 0
@@ -210,7 +213,8 @@ def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, widt
             del models[1]
         global_batch = [torch.cat(parts) for parts in zip(*(batch(step, rank) for rank in models), strict=True)]
         for rank, model in models.items():
-            train(model, optimizers[rank], [batch(step, rank) if interval else global_batch])
+            if (rank, step) not in skipped:
+                train(model, optimizers[rank], [batch(step, rank) if interval else global_batch])
         if interval and (step + 1) % interval == 0:
             delta = anchor - mean().detach()
             velocity = momentum * velocity + delta
@@ -246,6 +250,26 @@ def test_strategy_matches_its_definition_through_a_failure(strategy, options, re
     assert_identical([first[0], last[0]])
     torch.testing.assert_close(first[0], reference(10, failed_at=6, width=200, **options))
     assert f"rank 1 contributed to {report}" in first[1][-1].getMessage()
+
+
+def train_with_overflows(overflows):
+    model, scaler = DistributedDataParallel(mlp()), torch.amp.GradScaler("cpu")
+    optimizer = sgd(model)
+    for step in range(10):
+        points, labels, _ = batch(step)
+        optimizer.zero_grad()
+        factor = torch.inf if (launcher_rank(), step) in overflows else 1
+        scaler.scale(factor * cross_entropy(model(points), labels)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return parameters(model.eval())
+
+
+def test_a_step_that_grad_scaler_skips_counts_toward_the_interval():
+    overflows = [(0, 0), (1, 3), (1, 4), (2, 9)]
+    expected = reference(10, interval=4, momentum=0.9, rate=0.7, skipped=overflows)
+    found = launch(in_group, Settings("diloco:4"), train_with_overflows, overflows, ranks=3)
+    torch.testing.assert_close(found, [expected] * 3)
 
 
 def save_on_rank_0(model, step=1):
@@ -385,7 +409,7 @@ def test_replicas_agree_after_a_kill_at_any_moment(strategy):
 
 
 def fail_in_some_way(way):
-    """Rank 1 fails before the process group exists, hangs, or raises in a script that cleans up."""
+    """Rank 1 fails before the process group exists, hangs, or raises or is signaled in a script that cleans up."""
     Backend(settings := Settings(), connect(settings))
     await_all_ranks()
     if launcher_rank() == 1 and way == "early":
@@ -394,19 +418,28 @@ def fail_in_some_way(way):
     def fault(_, step):
         if (launcher_rank(), step) == (1, 6):
             time.sleep(600 * (way == "hang"))
+            if way == "handler":
+                signal.signal(signal.SIGTERM, lambda *_: dist.barrier())
+                signal.raise_signal(signal.SIGTERM)
             raise MemoryError
 
     dist.init_process_group(timeout=timedelta(seconds=5) if way == "hang" else None)
     try:
         return train_ddp(10, fault)[0]
+    except MemoryError:
+        if way == "checkpoint":
+            dist.barrier()  # as in Lightning's `save_on_exception`
+        raise
     finally:
         dist.destroy_process_group()
 
 
-@pytest.mark.parametrize(("way", "failed_at"), [("early", 0), ("exception", 6), ("hang", 6)])
-def test_training_continues_after_other_failures(way, failed_at):
-    first, _, last = launch(fail_in_some_way, way, ranks=3, may_fail=True, may_evict=True)
-    torch.testing.assert_close([first, last], [reference(10, failed_at=failed_at)] * 2)
+@pytest.mark.parametrize("way", ["early", "exception", "checkpoint", "handler", "hang"])
+def test_training_continues_after_other_failures(way):
+    first, failed, last = launch(fail_in_some_way, way, ranks=3, may_fail=True, may_evict=True)
+    torch.testing.assert_close([first, last], [reference(10, failed_at=0 if way == "early" else 6)] * 2)
+    if cause := {"checkpoint": "MemoryError", "handler": "a signal"}.get(way):
+        assert f"it started barrier() while handling {cause}, but rank 0 is in all_reduce" in failed
 
 
 def upload_after_training():
@@ -510,13 +543,24 @@ def test_a_collective_that_needs_the_failed_rank_ends_the_job(tmp_path, last_cal
     assert {torch.load(path)["steps"] for path in tmp_path.iterdir()} == {7}
 
 
+def gather_rows_and_objects():
+    """Rank 2 fails between the size and the bytes of its object, which is smaller than that of rank 0."""
+    assert gather_rows() == [[1, 1], [1, 1], [3, 3]]
+
+    def gather(group, name, tensor, original=process_group.ElasticProcessGroup._gather):
+        if launcher_rank() == 2 and tensor.dtype == torch.uint8:
+            time.sleep(0.1)  # Rank 0 must have finished the previous collective.
+            die()
+        return original(group, name, tensor)
+
+    with patch.object(process_group.ElasticProcessGroup, "_gather", gather):
+        dist.all_gather_object(objects := [None] * 3, "ab" * (9 - launcher_rank()))
+    return objects
+
+
 def test_gathers_are_approximated_on_request():
-    rows = [[1, 1], [1, 1], [3, 3]]
-    assert launch(in_group, Settings(approximate_gather=True), after_a_failure, gather_rows, ranks=3) == [
-        rows,
-        None,
-        rows,
-    ]
+    found = launch(in_group, Settings(approximate_gather=True), after_a_failure, gather_rows_and_objects, ranks=3)
+    assert found == [["ab" * 9] * 3, None, None]
 
 
 def save_and_join_without_rank_1(directory):
@@ -1774,6 +1818,8 @@ def unsupported_features():
         sgd(mlp()).step()
     with rejected("needs torch.float32"):
         DistributedDataParallel(mlp().double())
+    with rejected("python_reducer"), torch._dynamo.config.patch(optimize_ddp="python_reducer"):
+        DistributedDataParallel(mlp())
     model = DistributedDataParallel(mlp())
     with rejected("ZeroRedundancyOptimizer"):
         ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1).step()

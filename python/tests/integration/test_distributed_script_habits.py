@@ -346,6 +346,14 @@ def test_state_is_saved_if_rank_0_fails_after_the_last_collective(tmp_path, is_e
     torch.testing.assert_close(list(state["models"][0].values()), reference(6, interval=4))
 
 
+def test_state_is_saved_if_all_survivors_raise_after_a_failure(tmp_path):
+    source = "from test_distributed_backend import kill_rank_1\ntrain_ddp(8, kill_rank_1)\nraise OSError('no file')"
+    (script := tmp_path / "script.py").write_text(SETUP + source)
+    assert launch(error_of, script, ranks=3) == ["no file", None, "no file"]
+    (state,) = map(torch.load, tmp_path.glob("dunlin-state-*"))
+    torch.testing.assert_close(list(state["models"][0].values()), reference(8, interval=4, failed_at=6))
+
+
 def handle_a_signal_in_a_collective(directory, action):
     """Rank 1 receives the signal between the headers and the values of a sum."""
 
