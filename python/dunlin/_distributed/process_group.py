@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import traceback
 from collections.abc import Callable
@@ -30,6 +31,8 @@ NAME = "dunlin"
 _MAX_GATHERED_SUM = 1024
 #: A single survivor cannot tell a padded gather of fewer rows from a list of metrics.
 _MIN_PADDED_ROWS_IF_ALONE = 4
+#: A gather of more integers per rank is not one of shapes.
+_MAX_DIMENSIONS = 8
 
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
@@ -90,6 +93,8 @@ class ElasticProcessGroup(ProcessGroup):
         self._group_name = self._group_desc = ""
         #: The timeout that the script has passed to ``new_group``.
         self.timeout: timedelta | None = None
+        #: The failed ranks and the result of the last gather, if that could have been one of tensor shapes.
+        self._gathered_shapes: tuple[list[int], list[Tensor]] | None = None
         self._number, job.process_groups = job.process_groups, job.process_groups + 1
 
     def run(
@@ -238,9 +243,33 @@ class ElasticProcessGroup(ProcessGroup):
                 "estimates a metric, but gathered predictions are wrong",
                 even_if_alone=True,
             )
+        substitutes = self._substitutes(parts, failed)
+        parts |= {rank: substitutes[index % len(substitutes)] for index, rank in enumerate(failed)}
+        result = [parts[rank] for rank in range(self.size())]
+        may_be_shapes = tensor.dtype in (torch.int32, torch.int64) and tensor.numel() <= _MAX_DIMENSIONS
+        self._gathered_shapes = (failed, result) if may_be_shapes else None
+        return result
+
+    def _substitutes(self, parts: dict[int, Tensor], failed: list[int]) -> list[Tensor]:
+        """Return the tensors that take the place of those of the `failed` ranks, given the `parts` of the survivors.
+
+        To gather uneven tensors, a script gathers their shapes, then the padded tensors, and trims those. If a rank
+        fails in between, a survivor's tensor would be trimmed to the wrong shape, so its padding is overwritten.
+        """
         survivors = list(parts.values())
-        parts |= {rank: survivors[index % len(survivors)] for index, rank in enumerate(failed)}
-        return [parts[rank] for rank in range(self.size())]
+        if self._gathered_shapes is None or self._gathered_shapes[0] == failed:
+            return survivors
+        shapes = [shape.flatten().tolist() for shape in self._gathered_shapes[1]]
+        padded_shape = [max(sizes) for sizes in zip(*shapes, strict=True)]
+        if padded_shape != list(survivors[0].shape[: len(padded_shape)]) or not survivors[0].numel():
+            return survivors
+        largest = max(parts, key=lambda rank: math.prod(shapes[rank]))
+        if not all(size > 0 for size in shapes[largest]):
+            self._job.fail(f"rank {failed[-1]} has failed during a gather, and no surviving rank has values to gather")
+        substitute = parts[largest]
+        for dim, (size, padded_size) in enumerate(zip(shapes[largest], padded_shape, strict=True)):
+            substitute = substitute.index_select(dim, torch.arange(padded_size) % size)
+        return [substitute]
 
     def _reduce(self, name: str, tensor: Tensor, op: Any) -> Tensor:
         """Reduce over the surviving ranks. A sum is scaled up, because scripts divide it by the world size."""

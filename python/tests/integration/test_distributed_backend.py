@@ -558,6 +558,24 @@ def gather_rows_and_objects():
     return objects
 
 
+def concatenate_uneven_rows():
+    """Gather as TorchMetrics does. Rank 1 has the most rows, and fails after it has sent their number."""
+    rank = launcher_rank()
+    rows = 10.0 * rank + torch.arange(1, [3, 6, 4][rank])
+    dist.all_gather(sizes := list(torch.empty(3, 1, dtype=torch.int64)), torch.tensor(rows.shape))
+    if rank == 1:
+        time.sleep(0.1)  # The others must have finished that collective.
+        die()
+    dist.all_gather(parts := list(torch.empty(3, 5)), nn.functional.pad(rows, (0, 5 - len(rows))))
+    return torch.cat([part[:size] for part, size in zip(parts, sizes, strict=True)]).tolist()
+
+
+def test_an_approximate_gather_returns_no_padding():
+    values = [1, 2, 21, 22, 23, 21, 22, 21, 22, 23]
+    found = launch(in_group, Settings(approximate_gather=True), concatenate_uneven_rows, ranks=3)
+    assert found == [values, None, values]
+
+
 def test_gathers_are_approximated_on_request():
     found = launch(in_group, Settings(approximate_gather=True), after_a_failure, gather_rows_and_objects, ranks=3)
     assert found == [["ab" * 9] * 3, None, None]
