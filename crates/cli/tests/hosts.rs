@@ -207,7 +207,7 @@ fn mismatched_data_is_rejected_with_the_host_name() {
         let stderr = stderr_of(rank);
         assert_eq!(rank.status.code(), Some(2), "{stderr}");
         assert!(
-            stderr.contains(&format!("rank 1 on the host {host}")) && stderr.contains("same copy"),
+            stderr.contains(&format!("rank 1 on the host {host}")) && stderr.contains("must be identical"),
             "{stderr}"
         );
     }
