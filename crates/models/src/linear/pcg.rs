@@ -15,7 +15,8 @@
 //! 4. The owners set d ← −z + β d, with z = M⁻¹g and the β of Hestenes and Stiefel.
 //!
 //! With an accurate line search, this takes as many iterations as L-BFGS and needs no history. A model has one
-//! *output*, or one per class. All outputs share the step and β.
+//! *output*, or one per class. Those of `svm` are independent *problems*, each with its own step and β. The outputs of
+//! `softmax` form a single problem.
 
 mod direction;
 mod intercepts;
@@ -29,7 +30,7 @@ mod rows;
 mod tests;
 
 use super::losses::is_correct;
-use super::plbfgs::Objective;
+use super::plbfgs::{Loss, Objective};
 use super::{Bias, add_accuracy_counts};
 pub(crate) use direction::Products;
 use dunlin::algorithm::{Plan, TrainingContext};
@@ -52,6 +53,10 @@ pub(crate) struct Pcg {
     tolerance: f64,
     features: usize,
     outputs: usize,
+    /// The number of independent problems: `outputs` or 1. Output k belongs to problem k mod `problems`.
+    problems: usize,
+    nonzeros_per_row: f64,
+    mean_row_weight: f64,
     /// Maximum number of features in the dense block of the preconditioner.
     dense_block_size: usize,
     /// The dense block is estimated from every row whose index is a multiple of this.
@@ -144,6 +149,9 @@ impl Pcg {
             tolerance,
             features: shape.columns,
             outputs,
+            problems: if objective.loss == Loss::Softmax { 1 } else { outputs },
+            nonzeros_per_row: shape.entries as f64 / shape.rows.max(1) as f64,
+            mean_row_weight: shape.mean_weight(),
             dense_block_size,
             sample_stride,
             isa: isa::level(),
@@ -217,9 +225,11 @@ impl Sharded for Pcg {
         );
         let evaluate = || {
             let state = &mut RowState::new(rows.scores.clone());
-            run_at(self.isa, Evaluate { state, labels, loss: self.objective.loss, outputs, step: 0.0 })[0]
+            let steps = &vec![0.0; self.problems];
+            run_at(self.isa, Evaluate { state, labels, loss: self.objective.loss, outputs, steps });
+            state.loss
         };
-        sums.add("loss", rows.loss.unwrap_or_else(evaluate));
+        sums.add("loss", rows.loss.or_else(evaluate).expect("evaluation sets the loss"));
     }
 
     fn feature_bytes(&self, used: usize, owned: usize) -> usize {
@@ -255,7 +265,7 @@ impl Epoch<'_, '_> {
         for (index, lane) in self.lanes.iter_mut().enumerate() {
             lane.iter_mut().for_each(|state| state.direction = vec![0.0; self.group.owned(index)]);
         }
-        let start = self.evaluate(0.0)?;
+        let start = self.evaluate(&vec![0.0; self.solver.problems])?;
         self.initialize_preconditioner()?;
         self.compute_gradient()?;
         self.update_direction(&start)

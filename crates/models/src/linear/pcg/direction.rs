@@ -10,21 +10,22 @@ use dunlin::table::prefetch_at;
 const MAX_LOST_DESCENT: f64 = 0.9;
 
 impl Epoch<'_, '_> {
-    /// Moves the weights by the step of `trial`, given the gradient of the loss there in the scratch vectors. Then computes
+    /// Moves the weights by the steps of `trial`, given the gradient of the loss there in the scratch vectors. Then computes
     /// the lower bound and the next direction.
     pub(super) fn update_direction(&mut self, trial: &Trial) -> Result<()> {
         let (bias, coefficient) = (self.solver.objective.bias, self.solver.intercept_coefficient());
         let size = self.shared_states[0].preconditioner.size();
-        let lanes = self.lanes.iter_mut();
+        let take_step =
+            |(output, state): (usize, &mut OutputState)| state.take_step(trial.step(output), size);
         let lane_sums =
-            lanes.map(|lane| lane.iter_mut().flat_map(|state| state.take_step(trial.step, size)).collect());
+            self.lanes.iter_mut().map(|lane| lane.iter_mut().enumerate().flat_map(take_step).collect());
         let mut sums = self.group.sum(&lane_sums.collect::<Vec<_>>())?;
 
         let (mut lane_sums, mut intercepts) = (vec![Vec::new(); self.lanes.len()], Vec::new());
         for (output, (shared, sums)) in
             self.shared_states.iter_mut().zip(sums.chunks_exact_mut(size + 2)).enumerate()
         {
-            shared.intercept += trial.step * shared.intercept_direction;
+            shared.intercept += trial.step(output) * shared.intercept_direction;
             let gradient = if bias.is_enabled() {
                 trial.intercept_slopes[output] + coefficient * shared.intercept
             } else {
@@ -45,9 +46,11 @@ impl Epoch<'_, '_> {
         }
         let sums = self.group.sum(&lane_sums)?;
 
-        let (mut products, mut objective, mut max_decrease) = (Products::default(), trial.loss, 0.0);
+        let mut problem_products = vec![Products::default(); self.solver.problems];
+        let (mut objective, mut max_decrease) = (trial.loss, 0.0);
         let outputs = self.shared_states.iter_mut().zip(bytemuck::cast_slice::<f64, FeatureSums>(&sums));
-        for ((shared, sums), &(gradient, z)) in outputs.zip(&intercepts) {
+        for (output, ((shared, sums), &(gradient, z))) in outputs.zip(&intercepts).enumerate() {
+            let products = &mut problem_products[output % self.solver.problems];
             let gradient_change = gradient - std::mem::replace(&mut shared.intercept_gradient, gradient);
             products.merge(&sums.products);
             products.add(gradient, gradient_change, z, shared.intercept_direction);
@@ -60,25 +63,30 @@ impl Epoch<'_, '_> {
             objective += shared.penalty;
             max_decrease += sums.max_decrease + intercept_decrease;
         }
-        if !(products.gz + max_decrease).is_finite() {
+        let descent: f64 = problem_products.iter().map(|products| products.gz).sum();
+        if !(descent + max_decrease).is_finite() {
             return Err(self.solver.divergence_error());
         }
-        let lower_bound = (objective - max_decrease.max(0.5 * products.gz)).max(0.0);
+        let lower_bound = (objective - max_decrease.max(0.5 * descent)).max(0.0);
         self.shared_states.iter_mut().for_each(|shared| shared.lower_bound = lower_bound);
-        let beta = if trial.step > 0.0 { products.conjugate_beta() } else { 0.0 };
-        self.set_direction(beta, intercepts.into_iter().map(|(_, z)| z).collect());
+        let beta = |output: usize| match trial.step(output) > 0.0 {
+            true => problem_products[output % problem_products.len()].conjugate_beta(),
+            false => 0.0,
+        };
+        let betas: Vec<f64> = (0..self.solver.outputs).map(beta).collect();
+        self.set_direction(&betas, intercepts.into_iter().map(|(_, z)| z).collect());
         Ok(())
     }
 
-    /// Sets d ← −z + `beta` d, given the intercepts' entries of z.
+    /// Sets d ← −z + β d, given each output's β and the intercepts' entries of z.
     ///
     /// For the softmax loss, it subtracts the mean over the classes from z, because a step along that mean only adds to
     /// the penalty. The gradient has no such part, so its products with z are unaffected.
-    fn set_direction(&mut self, beta: f64, intercept_z: Vec<f64>) {
+    fn set_direction(&mut self, betas: &[f64], intercept_z: Vec<f64>) {
         let (is_centered, share) =
             (self.solver.objective.loss == Loss::Softmax, 1.0 / self.solver.outputs as f64);
         let mean = if is_centered { share * intercept_z.iter().sum::<f64>() } else { 0.0 };
-        for (shared, z) in self.shared_states.iter_mut().zip(intercept_z) {
+        for ((shared, z), beta) in self.shared_states.iter_mut().zip(intercept_z).zip(betas) {
             shared.intercept_direction = beta * shared.intercept_direction - (z - mean);
         }
         for lane in &mut self.lanes {
@@ -87,9 +95,13 @@ impl Epoch<'_, '_> {
                 for state in lane.iter() {
                     means.iter_mut().zip(&state.scratch).for_each(|(mean, [z])| *mean += share * z);
                 }
-                lane.iter_mut().for_each(|state| state.set_direction(beta, means.iter().copied()));
+                lane.iter_mut()
+                    .zip(betas)
+                    .for_each(|(state, beta)| state.set_direction(*beta, means.iter().copied()));
             } else {
-                lane.iter_mut().for_each(|state| state.set_direction(beta, std::iter::repeat(0.0)));
+                lane.iter_mut()
+                    .zip(betas)
+                    .for_each(|(state, beta)| state.set_direction(*beta, std::iter::repeat(0.0)));
             }
         }
     }

@@ -34,7 +34,7 @@ impl Epoch<'_, '_> {
             .iter_mut()
             .flat_map(|lane| lane.iter_mut())
             .for_each(|state| state.penalty_products = [0.0; 2]);
-        let step = trial.step;
+        let weight_trial = trial.clone();
         for _ in 0..MAX_ROUNDS {
             let direction = self.newton_direction(&trial);
             for rows in self.rows.iter_mut().flatten() {
@@ -44,15 +44,14 @@ impl Epoch<'_, '_> {
                     .for_each(|(derivative, entry)| *derivative = *entry);
             }
             (trial, _) = self.move_scores()?;
-            for (shared, entry) in self.shared_states.iter_mut().zip(direction) {
-                shared.intercept += trial.step * entry;
+            for (output, (shared, entry)) in self.shared_states.iter_mut().zip(direction).enumerate() {
+                shared.intercept += trial.step(output) * entry;
             }
             if is_close(&trial) {
                 break;
             }
         }
-        trial.step = step;
-        Ok(trial)
+        Ok(trial.with_steps_of(weight_trial))
     }
 
     /// Returns whether the weights may pass the convergence test after the step of `trial`.

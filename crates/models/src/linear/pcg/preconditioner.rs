@@ -8,16 +8,19 @@
 //! S is diagonal except in a small dense block of the highest-variance features, which every lane holds. The
 //! block is estimated from a sample of rows that does not depend on the lanes. Each output has its own M, with the
 //! same features in its block.
+//!
+//! A diagonal ignores that the rare features of a row change together, so it moves each as if it had to fit the row alone.
+//! [`Pcg::damp_diagonal`] compensates for that.
 
 use super::kernels::Moments;
 use super::line_search::Trial;
 use super::prefetch::Prefetcher;
 use super::rows::initial_curvature;
-use super::{Epoch, Feature, Pcg};
+use super::{Epoch, Feature, OutputState, Pcg};
 use crate::linear::Bias;
 use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
 use crate::linear::pass::add_interleaved_outer_product;
-use crate::linear::plbfgs::{MAX_SCORE_CHANGE, RIDGE};
+use crate::linear::plbfgs::{Loss, MAX_SCORE_CHANGE, Objective, RIDGE};
 use crate::linear::standardization::{FeatureStatistics, Totals};
 use dunlin::sharding::LocalRows;
 use dunlin::{Block, Result};
@@ -32,6 +35,13 @@ pub(super) const SAMPLES_PER_BLOCK_FEATURE: usize = 64;
 const MAX_CURVATURE_RATIO: f64 = 2.0;
 /// Maximum number of iterations between two computations of the preconditioner.
 const MAX_AGE: u32 = 10;
+/// The damping of the diagonal, relative to the initial curvature along a typical row. On text, 1 to 4 work about equally well
+/// for the squared hinge. The curvature of the log losses soon falls far below its initial value.
+const HINGE_DAMPING: f64 = 2.0;
+const LOG_LOSS_DAMPING: f64 = 0.1;
+/// Damping adds to a feature at most the curvature of this many rows, times the number of nonzeros per row. Without that limit,
+/// it would swamp the curvature of features in small units.
+const MAX_DAMPING_ROWS: f64 = 4.0;
 
 /// The part of the preconditioner that all lanes hold. The rest is in each [`Feature`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -88,6 +98,33 @@ impl Feature {
         self.preconditioned_mean = self.inverse_diagonal * self.mean;
         self.search_radius =
             (MAX_SCORE_CHANGE / (scatter / total_curvature).sqrt().min(self.geometric_mean.into())) as f32;
+    }
+}
+
+impl Pcg {
+    /// Raises the diagonal of one output's `features`. `row_norm` is the curvature-weighted mean of ‖x − μ‖² outside the dense
+    /// block, in the units of the penalty.
+    fn damp_diagonal(&self, features: &mut [Feature], row_norm: f64) {
+        let Objective { loss, c, .. } = self.objective;
+        let curvature = c * self.mean_row_weight * initial_curvature(loss, self.outputs);
+        let damping = row_norm * if loss == Loss::SquaredHinge { HINGE_DAMPING } else { LOG_LOSS_DAMPING };
+        let max_rows = MAX_DAMPING_ROWS * self.nonzeros_per_row;
+        for feature in features {
+            let limit = max_rows * f64::from(feature.geometric_mean).powi(2);
+            let added = curvature * (damping * feature.penalty_coefficient).min(limit);
+            feature.inverse_diagonal /= 1.0 + added * feature.inverse_diagonal;
+            feature.preconditioned_mean = feature.inverse_diagonal * feature.mean;
+        }
+    }
+}
+
+impl OutputState {
+    /// Returns the lane's part of Σ h ‖x − μ‖² outside the dense block, in the units of the penalty.
+    fn scatter_outside_block(&self) -> f64 {
+        let mut block_features = self.block_features.iter().map(|(index, _)| *index).peekable();
+        let outside =
+            self.features.iter().enumerate().filter(|(index, _)| block_features.next_if_eq(index).is_none());
+        outside.map(|(_, feature)| 1.0 / (feature.inverse_diagonal * feature.penalty_coefficient) - 1.0).sum()
     }
 }
 
@@ -356,13 +393,14 @@ impl Epoch<'_, '_> {
                     exact[*position] =
                         [mean, scatter(moments[index * width + column], total_curvature), coefficient];
                 }
+                lane_sum.push(state.scatter_outside_block());
                 lane_sum.extend(sample.into_iter().chain(exact.into_flattened()));
             }
             lane_sums.push(lane_sum);
         }
         let sums = self.group.sum(&lane_sums)?;
-        for (output, sums) in sums.chunks_exact(row_start(size + 1) + 3 * size).enumerate() {
-            let (sample, exact) = sums.split_at(row_start(size + 1));
+        for (output, sums) in sums.chunks_exact(1 + row_start(size + 1) + 3 * size).enumerate() {
+            let (scatter_outside_block, (sample, exact)) = (sums[0], sums[1..].split_at(row_start(size + 1)));
             let (exact, total_curvature) = (exact.as_chunks::<3>().0, total_curvatures[output]);
             let mut factor = estimate_block(sample, exact, total_curvature);
             run_at(isa, Factorize(&mut factor, size));
@@ -373,6 +411,9 @@ impl Epoch<'_, '_> {
             let mut means: Vec<f64> = exact.iter().map(|[mean, ..]| *mean).collect();
             preconditioner.solve_block(isa, &mut means);
             for state in self.lanes.iter_mut().map(|lane| &mut lane[output]) {
+                if scatter_outside_block > 0.0 {
+                    self.solver.damp_diagonal(&mut state.features, scatter_outside_block / total_curvature);
+                }
                 for (index, position) in &state.block_features {
                     state.features[*index].preconditioned_mean = means[*position];
                 }

@@ -42,14 +42,14 @@ pub(super) fn initial_curvature(loss: Loss, outputs: usize) -> f64 {
     }
 }
 
-/// A kernel that sets the rows' residuals r and curvatures h at a step. It returns the loss, its negative slope and
-/// its curvature along the direction, followed by Σ r of each output and then Σ h of each output.
+/// A kernel that sets the rows' residuals r and curvatures h, given a step for each problem. It returns the loss of each
+/// problem, then their negative slopes and their curvatures along the direction, then Σ r of each output and Σ h of each output.
 pub(super) struct Evaluate<'a> {
     pub(super) state: &'a mut RowState,
     pub(super) labels: &'a Block,
     pub(super) loss: Loss,
     pub(super) outputs: usize,
-    pub(super) step: f64,
+    pub(super) steps: &'a [f64],
 }
 
 impl Kernel for Evaluate<'_> {
@@ -63,10 +63,11 @@ impl Kernel for Evaluate<'_> {
         self.state.curvatures.resize(length, 0.0);
         let sums = match self.outputs {
             _ if self.loss == Loss::Logistic => self.logistic().to_vec(),
-            1 => self.by_row(1), // A constant width removes the inner loops.
-            outputs => self.by_row(outputs),
+            outputs if self.loss == Loss::Softmax => self.cross_entropy(outputs),
+            1 => self.squared_hinge(1), // A constant width removes the inner loops.
+            outputs => self.squared_hinge(outputs),
         };
-        self.state.loss = Some(sums[0]);
+        self.state.loss = Some(sums[..self.steps.len()].iter().sum());
         sums
     }
 }
@@ -78,7 +79,7 @@ impl Evaluate<'_> {
         let RowState { scores, score_derivatives, residuals, curvatures, .. } = self.state;
         for ((margin, score), score_derivative) in residuals.iter_mut().zip(&*scores).zip(&*score_derivatives)
         {
-            *margin = (score + self.step * score_derivative) as f32;
+            *margin = (score + self.steps[0] * score_derivative) as f32;
         }
         let (classes, weights) = (self.labels.classes(), self.labels.weights());
         let mut sums =
@@ -96,8 +97,9 @@ impl Evaluate<'_> {
     }
 
     #[inline(always)]
-    fn by_row(&mut self, outputs: usize) -> Vec<f64> {
-        let RowState { scores, score_derivatives, residuals, curvatures, .. } = self.state;
+    fn cross_entropy(&mut self, outputs: usize) -> Vec<f64> {
+        let (RowState { scores, score_derivatives, residuals, curvatures, .. }, step) =
+            (&mut *self.state, self.steps[0]);
         let (mut line_sums, mut residual_sums, mut curvature_sums) =
             ([0.0; 3], vec![0.0; outputs], vec![0.0; outputs]);
         let (mut values, mut row_curvatures) =
@@ -108,16 +110,42 @@ impl Evaluate<'_> {
             for ((value, score), derivative) in
                 values.iter_mut().zip(&scores[start..][..outputs]).zip(derivatives)
             {
-                *value = score + self.step * derivative;
+                *value = score + step * derivative;
             }
-            let row =
-                Row { class: *class, derivatives, values: &mut values, curvatures: &mut row_curvatures };
-            let terms = if self.loss == Loss::Softmax { row.cross_entropy() } else { row.squared_hinge() };
+            let terms = cross_entropy(*class as usize, derivatives, &mut values, &mut row_curvatures);
             line_sums.iter_mut().zip(terms).for_each(|(sum, term)| *sum += weight * term);
             store_and_sum(-weight, &values, &mut residuals[start..][..outputs], &mut residual_sums);
             store_and_sum(weight, &row_curvatures, &mut curvatures[start..][..outputs], &mut curvature_sums);
         }
         [&line_sums[..], &residual_sums, &curvature_sums].concat()
+    }
+
+    #[inline(always)]
+    fn squared_hinge(&mut self, outputs: usize) -> Vec<f64> {
+        let RowState { scores, score_derivatives, residuals, curvatures, .. } = self.state;
+        let steps = &self.steps[..outputs];
+        let [mut losses, mut slopes, mut line_curvatures, mut residual_sums, mut curvature_sums] =
+            std::array::from_fn(|_| vec![0.0; outputs]);
+        let [mut row_residuals, mut row_curvatures] = std::array::from_fn(|_| vec![0.0; outputs]);
+        for (index, class) in self.labels.classes().iter().enumerate() {
+            let (start, weight) = (index * outputs, self.labels.weight(index));
+            let (scores, derivatives) = (&scores[start..][..outputs], &score_derivatives[start..][..outputs]);
+            let positive = positive_column(*class, outputs);
+            for k in 0..outputs {
+                let sign = 2.0 * f64::from(k == positive) - 1.0;
+                let deficit = 1.0 - sign * (scores[k] + steps[k] * derivatives[k]);
+                let hinge = deficit.max(0.0);
+                row_residuals[k] = 2.0 * sign * hinge;
+                row_curvatures[k] = SquaredHinge::smoothed_curvature(deficit).max(MIN_CURVATURE);
+                losses[k] += weight * hinge * hinge;
+                slopes[k] += weight * row_residuals[k] * derivatives[k];
+                line_curvatures[k] +=
+                    weight * 2.0 * f64::from(deficit > 0.0) * derivatives[k] * derivatives[k];
+            }
+            store_and_sum(weight, &row_residuals, &mut residuals[start..][..outputs], &mut residual_sums);
+            store_and_sum(weight, &row_curvatures, &mut curvatures[start..][..outputs], &mut curvature_sums);
+        }
+        [losses, slopes, line_curvatures, residual_sums, curvature_sums].concat()
     }
 }
 
@@ -133,53 +161,23 @@ fn store_and_sum(scale: f64, values: &[f64], stored: &mut [f32], sums: &mut [f64
 /// The number of scores that the cross-entropy processes at a time.
 const GROUP: usize = 4;
 
-/// One row at a trial step. Its methods return a loss, and its negative slope and curvature along the direction.
-struct Row<'a> {
-    class: u32,
-    /// The derivatives of the scores along the direction.
-    derivatives: &'a [f64],
-    /// The scores, padded to a multiple of [`GROUP`]. They are replaced with the derivatives of the loss.
-    values: &'a mut [f64],
-    /// Receives the curvature of each score.
-    curvatures: &'a mut [f64],
-}
-
-impl Row<'_> {
-    #[inline(always)]
-    fn cross_entropy(self) -> [f64; 3] {
-        let Row { class, derivatives, values, curvatures } = self;
-        let (loss, _) =
-            CrossEntropy.evaluate(values.as_chunks_mut::<GROUP>().0, derivatives.len(), class as usize);
-        for (curvature, slope) in curvatures.iter_mut().zip(&*values) {
-            *curvature = CrossEntropy::curvature(*slope);
-        }
-        // Relative to the true class, the slope and the curvature are the mean and the variance of the derivatives
-        // under the predicted probabilities.
-        let (mut mean, mut mean_square) = (0.0, 0.0);
-        for (probability, derivative) in values.iter().zip(derivatives) {
-            let relative = derivative - derivatives[class as usize];
-            mean += probability * relative;
-            mean_square += probability * relative * relative;
-        }
-        [loss, -mean, (mean_square - mean * mean).max(0.0)]
+/// Returns the loss of one row, and its negative slope and curvature along the direction.
+///
+/// `derivatives` are those of the scores along the direction. `values` holds the scores, padded to a multiple of [`GROUP`],
+/// and receives the derivatives of the loss. `curvatures` receives the curvature of each score.
+#[inline(always)]
+fn cross_entropy(class: usize, derivatives: &[f64], values: &mut [f64], curvatures: &mut [f64]) -> [f64; 3] {
+    let (loss, _) = CrossEntropy.evaluate(values.as_chunks_mut::<GROUP>().0, derivatives.len(), class);
+    for (curvature, slope) in curvatures.iter_mut().zip(&*values) {
+        *curvature = CrossEntropy::curvature(*slope);
     }
-
-    #[inline(always)]
-    fn squared_hinge(self) -> [f64; 3] {
-        let Row { class, derivatives, values, curvatures } = self;
-        let (positive, mut sums) = (positive_column(class, derivatives.len()), [0.0; 3]);
-        for (output, ((value, curvature), derivative)) in
-            values.iter_mut().zip(curvatures).zip(derivatives).enumerate()
-        {
-            let sign = 2.0 * f64::from(output == positive) - 1.0;
-            let deficit = 1.0 - sign * *value;
-            let hinge = deficit.max(0.0);
-            (*value, *curvature) =
-                (-2.0 * sign * hinge, SquaredHinge::smoothed_curvature(deficit).max(MIN_CURVATURE));
-            sums[0] += hinge * hinge;
-            sums[1] -= *value * derivative;
-            sums[2] += 2.0 * f64::from(deficit > 0.0) * derivative * derivative;
-        }
-        sums
+    // Relative to the true class, the slope and the curvature are the mean and the variance of the derivatives
+    // under the predicted probabilities.
+    let (mut mean, mut mean_square) = (0.0, 0.0);
+    for (probability, derivative) in values.iter().zip(derivatives) {
+        let relative = derivative - derivatives[class];
+        mean += probability * relative;
+        mean_square += probability * relative * relative;
     }
+    [loss, -mean, (mean_square - mean * mean).max(0.0)]
 }
