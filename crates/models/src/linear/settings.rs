@@ -19,7 +19,7 @@ pub(crate) const STANDARDIZE: Setting = setting(
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1 to 9",
+    "1 to 10",
     "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
@@ -27,8 +27,9 @@ pub(crate) const AUTO_RULES: Setting = setting(
 /// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, version 3
 /// added `pcg`, version 4 added `dual-pcg`, version 5 extended `pcg` to `softmax` and `svm`, version 6
 /// added `block-pcg`, version 7 let the `pcg` of `ds-softmax` standardize features, version 8 tells text from tables with one
-/// categorical column, and version 9 does so from the statistics of the features if there are few.
-const LATEST_RULES_VERSION: u8 = 9;
+/// categorical column, version 9 does so from the statistics of the features if there are few, and version 10 uses `pcg`
+/// from fewer features.
+const LATEST_RULES_VERSION: u8 = 10;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

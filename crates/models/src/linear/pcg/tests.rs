@@ -121,6 +121,36 @@ fn refitting_the_intercept_does_not_slow_down_an_ill_conditioned_problem() {
 }
 
 #[test]
+fn svm_needs_few_epochs_on_word_counts_with_rare_classes() {
+    const WORDS: usize = 3000;
+    let mut rng = dunlin::rng::stream(1, "word counts", &[]);
+    let mut uniform = || rng.below(1 << 20) as f64 / f64::from(1 << 20);
+    let document = |_| {
+        let (class, mut counts) = (9f64.powf(uniform().powi(2)) as usize - 1, vec![0.0; WORDS]);
+        for _ in 0..20 {
+            let shift = if uniform() < 0.3 { 7 * class } else { 0 };
+            counts[((WORDS as f64).powf(uniform()) as usize + shift) % WORDS] += 1.0;
+        }
+        (counts, class as u32)
+    };
+    let (rows, labels): (Vec<_>, Vec<_>) = (0..1500).map(document).unzip();
+    let mut data = data(&rows, &labels, 8, 2, false);
+    data.shape.entries = rows.iter().flatten().filter(|count| **count > 0.0).count();
+    let [actual, pcg, earlier, plbfgs] =
+        [("solver", "auto"), ("solver", "pcg"), ("auto_rules", "9"), ("solver", "plbfgs")].map(|setting| {
+            train(
+                &configure(("svm", 8), 2, &[("c", "1"), ("bias", "free"), setting]),
+                &Source::new(data.clone(), None),
+            )
+            .0
+        });
+    assert_eq!([&actual.metrics, &earlier.metrics], [&pcg.metrics, &plbfgs.metrics]);
+    assert!((actual.metrics["train_objective"] / plbfgs.metrics["train_objective"] - 1.0).abs() < 1e-3);
+    // It takes about 45 epochs without damping, and 50 if the classes also share their steps.
+    assert!(actual.reason == "converged" && actual.epochs <= 35, "{} epochs", actual.epochs);
+}
+
+#[test]
 fn earlier_rules_keep_plbfgs_and_nonsmooth_objectives_are_rejected() {
     let tables = |case: Case, settings: &[(&str, &str)]| {
         let run = configure(case, 1, &[settings, &[bias(case)]].concat());
