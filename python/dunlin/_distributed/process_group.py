@@ -243,6 +243,13 @@ class ElasticProcessGroup(ProcessGroup):
                 "estimates a metric, but gathered predictions are wrong",
                 even_if_alone=True,
             )
+        if failed and not is_evaluating and tensor.numel() > 1:
+            self._job.group.warn_once(
+                "gather in training",
+                f"rank {failed[0]} has failed, so --approximate-gather repeats the values of a surviving rank in "
+                f"{name} during training. The model is wrong if they affect the loss, as features or rewards do",
+                even_if_alone=True,
+            )
         substitutes = self._substitutes(parts, failed)
         parts |= {rank: substitutes[index % len(substitutes)] for index, rank in enumerate(failed)}
         result = [parts[rank] for rank in range(self.size())]

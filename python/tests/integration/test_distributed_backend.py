@@ -545,7 +545,10 @@ def test_a_collective_that_needs_the_failed_rank_ends_the_job(tmp_path, last_cal
 
 def gather_rows_and_objects():
     """Rank 2 fails between the size and the bytes of its object, which is smaller than that of rank 0."""
-    assert gather_rows() == [[1, 1], [1, 1], [3, 3]]
+    model = DistributedDataParallel(mlp())
+    with pytest.warns(RuntimeWarning, match="The model is wrong if they affect the loss"):
+        assert gather_rows() == [[1, 1], [1, 1], [3, 3]]
+    model.eval()
 
     def gather(group, name, tensor, original=process_group.ElasticProcessGroup._gather):
         if launcher_rank() == 2 and tensor.dtype == torch.uint8:
