@@ -91,9 +91,12 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
     let bytes =
         |shard: &Shard| solver.feature_bytes(shard.used(), shard.owned) + size_of::<u32>() * shard.used();
     let per_lane = shards.iter().map(bytes).sum::<usize>() as f64 / shards.len().max(1) as f64;
-    // The original blocks and the renumbered ones have separate caches.
+    // The original blocks and the renumbered ones have separate caches. The estimate assumes one full cache, in which a
+    // single block fits twice.
+    let has_single_block = state.lanes.iter().map(|lane| lane.blocks.len()).sum::<usize>() == 1;
+    let block = if has_single_block { block } else { 2 * block };
     let mut inputs =
-        state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
+        state.algorithm.memory_inputs(state.run, block, (&state.source.shape, &state.source.names));
     inputs.local_bytes += (per_lane * state.run.lanes as f64 - solver.min_feature_bytes() as f64).max(0.0);
     inputs.check_solver(state.run, SolverTraits { is_sharded: true, supports_more_blocks: true }).map(drop)
 }
