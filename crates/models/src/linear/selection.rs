@@ -27,9 +27,10 @@ const MIN_WORDS_PER_ROW: usize = 8;
 
 /// The minimum number of features for the sharded solver `pcg`. With fewer, the vectors of `plbfgs` are cheap
 /// to replicate, and its dense block covers more of the features.
-const MIN_SHARDED_FEATURES: usize = 1 << 11;
-/// The same minimum before version 10 of the rules.
-const EARLIER_MIN_SHARDED_FEATURES: usize = 1 << 15;
+const MIN_SHARDED_FEATURES: usize = 1 << 15;
+/// The same minimum for `softmax` and `svm` on a well-conditioned problem with few rows per feature, where `pcg` is several
+/// times as fast and needs no more memory.
+const MIN_SHARDED_FEATURES_IF_WIDE: usize = 1 << 11;
 /// The maximum mean number of nonzeros per row for the sharded solver `pcg`. Longer rows can have more
 /// correlated features than its dense block holds.
 const MAX_SHARDED_NONZEROS: usize = 256;
@@ -172,8 +173,12 @@ impl<C> ExtendedConfig<C> {
     fn prefers_sharded_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
         let (shape, lanes) = (context.shape, context.lanes);
         let nonzeros_per_row = shape.entries / shape.rows.max(1);
+        let is_wide_and_well_conditioned = self.rules_version >= 10
+            && objective.loss != Loss::Logistic
+            && shape.rows <= MAX_SHARDED_ROWS_PER_FEATURE * shape.columns
+            && condition_estimate(objective.c, shape) <= MAX_FIRST_ORDER_CONDITION;
         let min_features =
-            if self.rules_version >= 10 { MIN_SHARDED_FEATURES } else { EARLIER_MIN_SHARDED_FEATURES };
+            if is_wide_and_well_conditioned { MIN_SHARDED_FEATURES_IF_WIDE } else { MIN_SHARDED_FEATURES };
         if shape.columns < min_features
             || nonzeros_per_row > MAX_SHARDED_NONZEROS
             || nonzeros_per_row >= shape.rows

@@ -28,7 +28,7 @@ pub(crate) const AUTO_RULES: Setting = setting(
 /// added `pcg`, version 4 added `dual-pcg`, version 5 extended `pcg` to `softmax` and `svm`, version 6
 /// added `block-pcg`, version 7 let the `pcg` of `ds-softmax` standardize features, version 8 tells text from tables with one
 /// categorical column, version 9 does so from the statistics of the features if there are few, and version 10 uses `pcg`
-/// from fewer features.
+/// for `softmax` and `svm` from fewer features.
 const LATEST_RULES_VERSION: u8 = 10;
 
 /// Whether the penalty applies to the weights of standardized features.

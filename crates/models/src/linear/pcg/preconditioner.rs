@@ -10,7 +10,7 @@
 //! same features in its block.
 //!
 //! A diagonal ignores that the rare features of a row change together, so it moves each as if it had to fit the row alone.
-//! [`Pcg::damp_diagonal`] compensates for that.
+//! [`Pcg::damp_diagonal`] compensates for that under the squared hinge, which has the same curvature in all rows within the margin.
 
 use super::kernels::Moments;
 use super::line_search::Trial;
@@ -20,7 +20,7 @@ use super::{Epoch, Feature, OutputState, Pcg};
 use crate::linear::Bias;
 use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
 use crate::linear::pass::add_interleaved_outer_product;
-use crate::linear::plbfgs::{Loss, MAX_SCORE_CHANGE, Objective, RIDGE};
+use crate::linear::plbfgs::{Loss, MAX_SCORE_CHANGE, RIDGE};
 use crate::linear::standardization::{FeatureStatistics, Totals};
 use dunlin::sharding::LocalRows;
 use dunlin::{Block, Result};
@@ -35,10 +35,8 @@ pub(super) const SAMPLES_PER_BLOCK_FEATURE: usize = 64;
 const MAX_CURVATURE_RATIO: f64 = 2.0;
 /// Maximum number of iterations between two computations of the preconditioner.
 const MAX_AGE: u32 = 10;
-/// The damping of the diagonal, relative to the initial curvature along a typical row. On text, 1 to 4 work about equally well
-/// for the squared hinge. The curvature of the log losses soon falls far below its initial value.
-const HINGE_DAMPING: f64 = 2.0;
-const LOG_LOSS_DAMPING: f64 = 0.1;
+/// The damping of the diagonal, relative to the curvature along a typical row. On text, 1 to 4 work about equally well.
+const RELATIVE_DAMPING: f64 = 2.0;
 /// Damping adds to a feature at most the curvature of this many rows, times the number of nonzeros per row. Without that limit,
 /// it would swamp the curvature of features in small units.
 const MAX_DAMPING_ROWS: f64 = 4.0;
@@ -105,9 +103,9 @@ impl Pcg {
     /// Raises the diagonal of one output's `features`. `row_norm` is the curvature-weighted mean of ‖x − μ‖² outside the dense
     /// block, in the units of the penalty.
     fn damp_diagonal(&self, features: &mut [Feature], row_norm: f64) {
-        let Objective { loss, c, .. } = self.objective;
-        let curvature = c * self.mean_row_weight * initial_curvature(loss, self.outputs);
-        let damping = row_norm * if loss == Loss::SquaredHinge { HINGE_DAMPING } else { LOG_LOSS_DAMPING };
+        let curvature =
+            self.objective.c * self.mean_row_weight * initial_curvature(Loss::SquaredHinge, self.outputs);
+        let damping = RELATIVE_DAMPING * row_norm;
         let max_rows = MAX_DAMPING_ROWS * self.nonzeros_per_row;
         for feature in features {
             let limit = max_rows * f64::from(feature.geometric_mean).powi(2);
@@ -378,6 +376,7 @@ impl Epoch<'_, '_> {
         total_curvatures: &[f64],
     ) -> Result<()> {
         let (isa, size) = (self.solver.isa, self.shared_states[0].preconditioner.size());
+        let is_damped = self.solver.objective.loss == Loss::SquaredHinge;
         let mut lane_sums = Vec::new();
         for (lane, moments) in moments.iter().enumerate() {
             let mut lane_sum = Vec::new();
@@ -393,7 +392,7 @@ impl Epoch<'_, '_> {
                     exact[*position] =
                         [mean, scatter(moments[index * width + column], total_curvature), coefficient];
                 }
-                lane_sum.push(state.scatter_outside_block());
+                lane_sum.push(if is_damped { state.scatter_outside_block() } else { 0.0 });
                 lane_sum.extend(sample.into_iter().chain(exact.into_flattened()));
             }
             lane_sums.push(lane_sum);

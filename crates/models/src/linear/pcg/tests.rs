@@ -151,6 +151,22 @@ fn svm_needs_few_epochs_on_word_counts_with_rare_classes() {
 }
 
 #[test]
+fn auto_keeps_plbfgs_for_a_few_thousand_features_if_the_data_is_tall_or_the_penalty_is_weak() {
+    let uses_pcg = |case: Case, rows: usize, c: &str| {
+        let [auto, pcg] = ["auto", "pcg"].map(|solver| {
+            let mut run = configure(case, 2, &[("solver", solver), ("c", c), bias(case)]);
+            run.train = format!("synth:softmax?n={rows}&columns=3000&nonzeros=12&classes={}", case.1);
+            find(case.0).unwrap().tables(&run.settings, load(&run).shape()).unwrap()
+        });
+        auto == pcg
+    };
+    for case in CASES {
+        assert_eq!(uses_pcg(case, 2000, "1"), case != LOGISTIC, "{case:?}");
+        assert!(!uses_pcg(case, 25_000, "1") && !uses_pcg(case, 2000, "1e5"), "{case:?}");
+    }
+}
+
+#[test]
 fn earlier_rules_keep_plbfgs_and_nonsmooth_objectives_are_rejected() {
     let tables = |case: Case, settings: &[(&str, &str)]| {
         let run = configure(case, 1, &[settings, &[bias(case)]].concat());
@@ -302,6 +318,18 @@ fn memory_limit_counts_only_the_features_in_use() {
     assert_eq!(outcome.metrics["train_accuracy"], outcome.metrics["test_accuracy"]);
     let error = train_on_disk(&run(20_000)).err().unwrap().to_string();
     assert!(error.contains("--memory 40.0 MB: the worker needs at least"), "{error}");
+}
+
+#[test]
+fn memory_limit_does_not_count_two_full_caches_for_a_single_block() {
+    // The block takes 10 MB. Six of them would exceed the limit.
+    let mut run = Run {
+        train: "synth:softmax?n=60000&columns=5000&nonzeros=20&classes=2".into(),
+        memory: Some(70_000_000),
+        ..configure(LOGISTIC, 1, &[("solver", "pcg")])
+    };
+    run.stop.epochs = 1;
+    assert_eq!(train_on_disk(&run).unwrap().0.epochs, 1);
 }
 
 #[test]
