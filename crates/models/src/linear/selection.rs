@@ -29,7 +29,7 @@ const MIN_WORDS_PER_ROW: usize = 8;
 /// to replicate, and its dense block covers more of the features.
 const MIN_SHARDED_FEATURES: usize = 1 << 15;
 /// The same minimum for `softmax` and `svm` on a well-conditioned problem with few rows per feature, where `pcg` is several
-/// times as fast and needs no more memory.
+/// times as fast. With more rows, it needs much more memory than `plbfgs`, and with a weak penalty more epochs.
 const MIN_SHARDED_FEATURES_IF_WIDE: usize = 1 << 11;
 /// The maximum mean number of nonzeros per row for the sharded solver `pcg`. Longer rows can have more
 /// correlated features than its dense block holds.
