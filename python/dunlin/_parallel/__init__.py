@@ -15,6 +15,7 @@ The modules, in import order:
 - `gradient_buffer`: the memory in which a gradient is averaged
 - `error_feedback`: the quantization error of a gradient
 - `replica`: the joined models, their parameters and their optimizers
+- `counters`: finds the script's variables
 - `state`: copies a replica's state to another process
 - `buffer_sync`: copies the buffers that differ
 - `hooks`: observes backward passes and optimizer steps

@@ -462,7 +462,8 @@ class AllReduce(Strategy):
     def _broadcast_state(self, source: Header) -> list[Update]:
         replica = self.replica
         data = self.group.broadcast(
-            source["rank"], lambda: dumps([state.model_state(replica), state.optimizer_states(replica)])
+            source["rank"],
+            lambda: dumps([state.model_state(replica), state.optimizer_states(replica, replica.optimizers)]),
         )
 
         def load() -> None:
@@ -470,7 +471,7 @@ class AllReduce(Strategy):
             if data is not None:
                 models, optimizers = loads(data)
                 state.load_model_state(replica, models)
-                state.load_optimizer_states(replica, optimizers, replica.optimizers.values())
+                state.load_optimizer_states(replica, optimizers, replica.optimizers)
 
         return [load]
 

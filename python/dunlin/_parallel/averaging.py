@@ -5,8 +5,9 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -17,7 +18,7 @@ from torch.optim import SGD, Optimizer
 from .._tensor_memory import host_buffer
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
-from . import consistency, outer_momentum, state
+from . import buffer_sync, consistency, outer_momentum, state
 from .group import Group, Header, Options
 from .hooks import Closure, eager
 from .load_detector import LoadDetector
@@ -58,8 +59,8 @@ class Averaging(Strategy):
         self._was_reset = False
         self._weight_copies = WeightCopyCheck(group, options.strategy)
         self._is_between_steps = False
-        #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
-        self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
+        #: The epochs and learning rates of each optimizer's latest step.
+        self._learning_rates = WeakKeyDictionary[Optimizer, tuple[list[Epoch], list[float | None]]]()
 
     def snapshot(self) -> state.State:
         return super().snapshot() | {"trained": [slot.name for slot in self._trained_slots]}
@@ -69,6 +70,7 @@ class Averaging(Strategy):
         self._trained_elsewhere = set(snapshot["trained"])
         self._loads = LoadDetector()
         self._has_stepped = self._is_between_steps = False
+        self._learning_rates.clear()
 
     def models_changed(self) -> None:
         optimized = {
@@ -109,15 +111,21 @@ class Averaging(Strategy):
         return [*super().describe_setup(), f"{self._flat.size} trainable values"]
 
     def broadcast_initial_state(self) -> None:
-        source = self.group.leader
+        source, replica = self.group.leader, self.replica
 
         def broadcast() -> bytes | None:
             headers = self.group.gather_headers(operation="join()", steps=0, setup=self.describe_setup(), source=source)
             consistency.check(self.group, headers)
-            return self.group.broadcast(source, lambda: dumps(state.model_state(self.replica)))
+            return self.group.broadcast(
+                source, lambda: dumps([state.model_state(replica), state.optimizer_states(replica, replica.optimizers)])
+            )
 
         if (data := self.group.transaction(broadcast)) is not None:
-            state.load_model_state(self.replica, loads(data))
+            models, optimizers = loads(data)
+            state.load_model_state(replica, models)
+            # Optimizer states differ between workers, so each may have loaded its own.
+            fresh = {key: each for key, each in replica.optimizers.items() if not state.has_trained(each)}
+            state.load_optimizer_states(replica, optimizers, fresh)
 
     def before_batch(self, epoch: Epoch) -> None:
         if epoch in self.sampler.current and self._is_between_steps:
@@ -177,6 +185,7 @@ class Averaging(Strategy):
         self._write_parameters()
         self._warn_about_buffers(buffers, averaged_buffers)
         state.load_tensors(buffers, averaged_buffers)
+        self._synchronize_unaveraged()
 
     def trained_values(self) -> dict[Slot, Tensor]:
         """Return the host copies of the trained parameters, as of the latest step or average."""
@@ -211,6 +220,37 @@ class Averaging(Strategy):
         self.datasets.compare(headers)
         self._warn_about_swaps(headers)
         return averaged_buffers
+
+    def _synchronize_unaveraged(self) -> None:
+        """Copy the leader's frozen parameters, and warn if those or the learning rates differ."""
+        frozen = {slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots}
+        latest = self._learning_rates
+        rates = {key: latest[each][1] for key, each in self.replica.optimizers.items() if each in latest}
+        fields = {"steps": self.steps, "rates": rates, **buffer_sync.describe(frozen)}
+
+        def broadcast() -> tuple[list[Header], Callable[[], None]]:
+            headers = sorted(self.group.gather_headers(**fields), key=lambda header: header["rank"])
+            return headers, buffer_sync.broadcast(self.group, frozen, headers)
+
+        headers, load = self.group.transaction(broadcast)
+        load()
+        if names := buffer_sync.differing(headers):
+            self.group.warn_once(
+                "frozen",
+                f"frozen parameter {names[0]} differed between the processes, because strategy "
+                f"{self.options.strategy!r} does not average it. mean() and leave() copy the leader's value. If the "
+                "loss uses it, as with a momentum encoder, call flock.mean() regularly or use strategy='allreduce'",
+            )
+        # Asynchronous workers may be at different points of one schedule.
+        if headers[0]["steps"] == self.steps:
+            for key, leaders in headers[0]["rates"].items():
+                if rates.get(key, leaders) != leaders:
+                    self.group.warn_once(
+                        "rates",
+                        f"flock.rank {self.group.rank} has trained with the learning rates {rates[key]}, but the "
+                        f"leader with {leaders}. Strategy {self.options.strategy!r} does not synchronize schedulers, "
+                        "so load them in all processes, and compute the rates from the epoch if processes join late",
+                    )
 
     def _warn_about_buffers(self, own: dict[str, Tensor], leaders: dict[str, Tensor]) -> None:
         """Warn if this worker has trained with other buffers than the leader. Caches may differ in shape."""
@@ -299,13 +339,11 @@ class Averaging(Strategy):
                     f"{self.options.strategy!r} does not support; give it to the optimizer from the start, as "
                     "float32, or use strategy='allreduce'"
                 )
-        if self.group.rank in self.group.late_joiners:
-            key = self.replica.optimizer_key(optimizer)
-            rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
-            epochs, previous_rates = self._learning_rates.get(key, ([], rates))
-            if epochs == self.sampler.current and previous_rates != rates:
-                self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
-            self._learning_rates[key] = (self.sampler.current, rates)
+        rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
+        epochs, previous_rates = self._learning_rates.get(optimizer, ([], rates))
+        if self.group.rank in self.group.late_joiners and epochs == self.sampler.current and previous_rates != rates:
+            self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
+        self._learning_rates[optimizer] = (self.sampler.current, rates)
 
     def _detect_loads(self) -> None:
         if self.options.averages_changes:

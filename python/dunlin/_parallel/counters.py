@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import inspect
 import math
+import traceback
 from collections.abc import Collection, Iterator
 from itertools import islice, pairwise
-from typing import Any
+from types import FrameType
 
 import numpy as np
 import torch
@@ -25,6 +26,7 @@ _MAX_LIST_ITEMS = 16
 _UNASSIGNED = -1
 #: A float is observed until it has had this many values, for at most this many batches.
 _OBSERVED_VALUES, _OBSERVED_BATCHES = 5, 64
+_COUNTER_TYPES = (torch.int32, torch.int64)
 
 Numbers = dict[str, int | float]
 
@@ -32,23 +34,26 @@ Numbers = dict[str, int | float]
 def find_numbers(replica: Replica) -> Numbers:
     """Return the numbers in the variables of the script's active functions and in the joined models, by path."""
     found: list[tuple[str, int | float]] = []
-    frame = inspect.currentframe()
-    while frame is not None:
-        if _belongs_to_script(frame.f_globals.get("__name__")):
-            for name, value in list(frame.f_locals.items()):
-                # Each type has its own limit, so that a table of floats does not hide a counter.
-                for kind in (int, float):
-                    found += islice((item for item in _numbers(name, value) if type(item[1]) is kind), _MAX_ITEMS)
-                # A scheduler's count matters only to a script that reads it, because its rates are copied.
-                if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
-                    found += _numbers(f"{name}.last_epoch", vars(value).get("last_epoch"))
-            found += [(name, _UNASSIGNED) for name in loop_variables(frame.f_code) if name not in frame.f_locals]
-        frame = frame.f_back
+    for frame in _script_frames():
+        for name, value in list(frame.f_locals.items()):
+            # Each type has its own limit, so that a table of floats does not hide a counter.
+            for kind in (int, float):
+                found += islice((item for item in _numbers(name, value) if type(item[1]) is kind), _MAX_ITEMS)
+            # A scheduler's count matters only to a script that reads it, because its rates are copied.
+            if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
+                found += _numbers(f"{name}.last_epoch", vars(value).get("last_epoch"))
+        found += [(name, _UNASSIGNED) for name in loop_variables(frame.f_code) if name not in frame.f_locals]
     for name, module in replica.modules().items():
         # A script also sets the attributes of a library's modules, such as the rate of a dropout layer.
         for key, value in list(vars(module).items()):
             found += _numbers(f"model.{name}".removesuffix(".") + f".{key}", value, depth=0)
     return dict(reversed(found))  # The innermost function wins if several use a name.
+
+
+def find_path(target: object) -> str | None:
+    """Return the path by which the script's first variable that holds `target` reaches it, if there is one."""
+    variables = (item for frame in reversed(_script_frames()) for item in list(frame.f_locals.items()))
+    return next((path for item in variables for path, value in _reachable(*item) if value is target), None)
 
 
 def find_lagging(own: Numbers, others: Numbers, counts: Collection[int]) -> list[str]:
@@ -93,17 +98,26 @@ def _is_schedule(values: list[float]) -> bool:
     return first > 0 and all(math.isclose(ratio, first, rel_tol=1e-6) for ratio in ratios)
 
 
-def _numbers(path: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int | float]]:
-    if type(value) is int:
-        yield path, value
-    elif type(value) is float or type(value) is np.float64:
-        yield path, float(value)
-    elif type(value) is Tensor:
-        if value.ndim == 0 and value.dtype in (torch.int32, torch.int64) and not value.is_meta:
+def _script_frames() -> list[FrameType]:
+    """Return the script's active functions, from the innermost one."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return [frame for frame in frames if _belongs_to_script(frame.f_globals.get("__name__"))]
+
+
+def _numbers(root: str, owner: object, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, int | float]]:
+    for path, value in _reachable(root, owner, depth):
+        if type(value) is int:
+            yield path, value
+        elif type(value) is float or type(value) is np.float64:
+            yield path, float(value)
+        elif type(value) is Tensor and value.ndim == 0 and value.dtype in _COUNTER_TYPES and not value.is_meta:
             yield path, int(value)
-    elif depth > 0:
-        for member in _members(path, value):
-            yield from _numbers(*member, depth - 1)
+
+
+def _reachable(path: str, value: object, depth: int = _MAX_DEPTH) -> Iterator[Named]:
+    yield path, value
+    for member in _members(path, value) if depth else []:
+        yield from _reachable(*member, depth - 1)
 
 
 def _members(path: str, value: object) -> list[Named]:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from .hooks import eager
 from .replica import optimized_parameters
+from .state import has_trained
 
 #: The attribute, which maps the indices of parameters to tensors. `torch.save` keeps it, like the ``_metadata`` of a
 #: module's state dict. An entry would break code that expects certain keys, such as ``torch.distributed.checkpoint``.
@@ -74,12 +75,4 @@ def serialize(parameters: Collection[Tensor]) -> bytes:
 
 def is_missing(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` has state from earlier training, but its parameters have no momentum."""
-    if not _values.keys().isdisjoint(map(id, optimized_parameters(optimizer))):
-        return False
-    # Adagrad and ``torch.distributed.checkpoint`` create constant tensors before the first step.
-    states = (state for state in getattr(optimizer, "state", {}).values() if isinstance(state, Mapping))
-    tensors = (value for state in states for value in state.values() if isinstance(value, Tensor))
-    return any(
-        tensor.layout == torch.strided and tensor.numel() > 1 and (tensor != tensor.flatten()[0]).any()
-        for tensor in tensors
-    )
+    return _values.keys().isdisjoint(map(id, optimized_parameters(optimizer))) and has_trained(optimizer)

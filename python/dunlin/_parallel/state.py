@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._optimizer_state import load_exactly, match_by_name, names_by_group
+from .counters import find_path
 from .replica import Replica
 
 State = dict[str, Any]
@@ -67,25 +69,46 @@ def load_tensor(target: Tensor, value: Tensor) -> None:
         target.data = value.to(target.device)
 
 
-def optimizer_states(replica: Replica) -> State:
-    """Return the state of every known optimizer."""
+def optimizer_states(replica: Replica, optimizers: Mapping[str, Optimizer]) -> State:
+    """Return the state of each of the `optimizers`, under the same key."""
     return {
         key: _drop_unportable({"state": optimizer.state_dict().get("state"), "groups": hyperparameters(optimizer)})
         | {"names": _names(replica, optimizer)}
-        for key, optimizer in replica.optimizers.items()
+        for key, optimizer in optimizers.items()
     }
 
 
-def load_optimizer_states(replica: Replica, states: State, optimizers: Iterable[Optimizer]) -> None:
-    """Load the result of `optimizer_states` into the matching `optimizers`."""
-    for optimizer in optimizers:
-        state = states.get(replica.optimizer_key(optimizer))
-        if state is not None and len(state["groups"]) == len(optimizer.param_groups):
-            if state.get("state"):
-                # A parameter list that comes from a set has another order in each process.
-                state_dict = {**optimizer.state_dict(), "state": state["state"]}
-                load_exactly(optimizer, match_by_name(state_dict, state["names"], _names(replica, optimizer)))
-            load_hyperparameters(optimizer, state["groups"])
+def load_optimizer_states(replica: Replica, states: State, optimizers: Mapping[str, Optimizer]) -> None:
+    """Load the result of `optimizer_states` into the `optimizers` with the same keys."""
+    for key in states.keys() & optimizers.keys():
+        _load_optimizer_state(replica, states[key], optimizers[key])
+
+
+def _load_optimizer_state(replica: Replica, state: State, optimizer: Optimizer) -> None:
+    if len(state["groups"]) == len(optimizer.param_groups):
+        if state.get("state"):
+            # A parameter list that comes from a set has another order in each process.
+            state_dict = {**optimizer.state_dict(), "state": state["state"]}
+            load_exactly(optimizer, match_by_name(state_dict, state["names"], _names(replica, optimizer)))
+        load_hyperparameters(optimizer, state["groups"])
+
+
+def has_trained(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` has state from earlier steps."""
+    # Adagrad and ``torch.distributed.checkpoint`` create constant tensors before the first step.
+    states = (state for state in getattr(optimizer, "state", {}).values() if isinstance(state, Mapping))
+    tensors = (value for state in states for value in state.values() if isinstance(value, Tensor))
+    return any(
+        tensor.layout == torch.strided and tensor.numel() > 1 and (tensor != tensor.flatten()[0]).any()
+        for tensor in tensors
+    )
+
+
+def _keys_by_variable(replica: Replica, optimizers: Iterable[Optimizer]) -> dict[Optimizer, str]:
+    """Return distinct keys for the `optimizers` that have the same class and parameters as another."""
+    keys = {optimizer: replica.optimizer_key(optimizer) for optimizer in optimizers if replica.slots_of(optimizer)}
+    counts = Counter(keys.values())
+    return {each: f"{key} in {path}" for each, key in keys.items() if counts[key] > 1 and (path := find_path(each))}
 
 
 def _names(replica: Replica, optimizer: Optimizer) -> list[list[str]]:
@@ -121,9 +144,10 @@ def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
 
 def training_state(replica: Replica, objects: ScriptObjects) -> State:
     """Return everything that a late joiner needs in order to take the same next step."""
+    alike = {key: optimizer for optimizer, key in _keys_by_variable(replica, objects.optimizers).items()}
     return {
         **model_state(replica),
-        "optimizers": optimizer_states(replica),
+        "optimizers": optimizer_states(replica, {**replica.optimizers, **alike}),
         "gradients": {
             name: parameter.grad.detach()
             for name, parameter in replica.parameters().items()
@@ -135,16 +159,17 @@ def training_state(replica: Replica, objects: ScriptObjects) -> State:
 
 def load_training_state(replica: Replica, objects: ScriptObjects, state: State) -> None:
     """Load the result of `training_state`."""
-    optimizers = [optimizer for optimizer in objects.optimizers if replica.slots_of(optimizer)]
-    for optimizer in optimizers:
-        saved = state["optimizers"].get(replica.optimizer_key(optimizer))
-        if saved is not None and "state" not in saved:
+    states, keys = state["optimizers"], _keys_by_variable(replica, objects.optimizers)
+    for optimizer in filter(replica.slots_of, objects.optimizers):
+        if (saved := states.get(keys.get(optimizer)) or states.get(replica.optimizer_key(optimizer))) is None:
+            continue
+        if "state" not in saved:
             raise ValueError(
                 f"cannot copy the state of {type(optimizer).__name__} to a late joiner; keep only tensors, Python "
                 "numbers and strings in `optimizer.state`, or lists and dicts of them"
             )
+        _load_optimizer_state(replica, saved, optimizer)
     load_model_state(replica, state)
-    load_optimizer_states(replica, state["optimizers"], optimizers)
     for name, parameter in replica.parameters().items():
         gradient = state["gradients"].get(name)
         parameter.grad = None if gradient is None else gradient.to(parameter.device)

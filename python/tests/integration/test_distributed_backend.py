@@ -1577,6 +1577,29 @@ def test_join_warns_if_it_has_trained_with_different_buffers():
     assert launch(join_and_train_with_a_local_buffer) == [0, 0]
 
 
+def join_after_local_steps():
+    """Rank 1 has no optimizer state, as if it had not loaded a checkpoint. Rank 2 has its own."""
+    model, rank = mlp(), launcher_rank()
+    optimizer = torch.optim.Adam(model.parameters(), lr=[0.1, 0.2, 0.3][rank])
+    train(model, optimizer, map(batch, range([2, 0, 3][rank])))
+    model.average = nn.Parameter(torch.zeros(1), requires_grad=False)
+    flock = dunlin.join(model, optimizer, strategy="local:4")
+    at_start = optimizer.param_groups[0]["lr"], int(optimizer.state[model[0].bias]["step"])
+    train(model, optimizer, [batch(0)])
+    model.average += 1 + rank
+    with warnings.catch_warnings(record=True) as caught:
+        flock.leave()
+    return at_start, model.average.item(), [str(warning.message) for warning in caught]
+
+
+def test_join_copies_a_missing_optimizer_state_and_reports_what_local_sgd_does_not_average():
+    states, averages, messages = zip(*launch(join_after_local_steps, ranks=3), strict=True)
+    assert (states, averages) == (((0.1, 2), (0.1, 2), (0.3, 3)), (1, 1, 1))
+    assert list(map(len, messages)) == [1, 1, 2]
+    assert "frozen parameter average differed" in messages[0][0]
+    assert "learning rates [0.3], but the leader with [0.1]" in messages[2][1]
+
+
 def buffers_in_each_step(broadcasts):
     network, seen = mlp(), []
     network.register_buffer("offset", torch.zeros(()))

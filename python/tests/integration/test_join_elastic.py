@@ -96,8 +96,9 @@ def test_a_replacement_takes_part(tmp_path, strategy):
 
 
 def scheduled_training(model):
-    """Return two optimizers, and a step function with a per-batch scheduler and a GradScaler."""
-    optimizers = [torch.optim.Adam(model[0].parameters()), sgd(model[2])]
+    """Return optimizers, two of them alike, and a step function with a per-batch scheduler and a GradScaler."""
+    optimizers = [torch.optim.Adam(model[0].parameters()), sgd(model[2]), sgd(model[2])]
+    optimizers[2].param_groups[0].update(lr=0.01, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizers[0], 0.02, total_steps=60)
     scaler = torch.amp.GradScaler("cpu", init_scale=2, growth_interval=3)
 
@@ -152,6 +153,25 @@ def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path
     first, late = launch(with_scheduler, tmp_path / "log", "allreduce:every=2", replace=True, may_fail=True)
     assert isinstance(first, tuple)
     assert "per-batch schedulers" in late
+
+
+def alternate_optimizers():
+    model = mlp()
+    optimizers = {rate: torch.optim.Adam(model.parameters(), rate) for rate in (0.1, 0.01, 0.001)}
+    fast, slow, unused = optimizers.values()
+    flock = dunlin.join(model, fast, "local:2")
+    for index, batch in enumerate(flock.loader(classification(40), 2)):
+        if (flock.rank, index) == (1, 2):
+            die()
+        await_joiner(flock, 2)
+        for optimizer in (fast, slow):
+            train(model, optimizer, [batch])
+    flock.leave()
+    return [(each.param_groups[0]["lr"], len(each.state)) for each in (fast, slow, unused)]
+
+
+def test_a_late_joiner_distinguishes_optimizers_of_the_same_parameters():
+    assert launch(alternate_optimizers, replace=True) == [[(0.1, 4), (0.01, 4), (0.001, 0)]] * 2
 
 
 def freeze_before_a_join():
