@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import filterfalse
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -40,9 +41,6 @@ def check_supported(model: nn.Module, strategy: str) -> None:
 
 class Averaging(Strategy):
     """Passes a flat host copy of the parameters to the engine after every optimizer step."""
-
-    #: How a script keeps the outer momentum of DiLoCo.
-    _MOMENTUM_ADVICE = "Save optimizer.state_dict() with torch.save"
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
@@ -166,7 +164,7 @@ class Averaging(Strategy):
         self._has_stepped = self._is_between_steps = True
         if interval := self.options.is_diloco and self.options.interval:
             loaded = [slot for slot in self._views if self._loads.steps_since_load(slot, self.steps) == 1]
-            outer_momentum.discard(slot.parameter for slot in loaded)
+            outer_momentum.reset(slot.parameter for slot in loaded)
             if self.steps % interval == 0:
                 self._record_outer_momentum()
         self.group.refresh()
@@ -355,8 +353,8 @@ class Averaging(Strategy):
             self.group.warn_once(
                 "momentum",
                 f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
-                f"DiLoCo, which therefore starts from zero. {self._MOMENTUM_ADVICE}; torch.distributed.checkpoint "
-                "drops the momentum",
+                "DiLoCo, which therefore starts from zero. Save optimizer.state_dict() with torch.save; "
+                "torch.distributed.checkpoint drops the momentum",
             )
 
     def _check_inner_momentum(self, optimizer: Optimizer) -> None:
@@ -375,6 +373,7 @@ class Averaging(Strategy):
         received = self.group.transaction(lambda: self.group.broadcast(self.group.leader, lambda: own))
         if momentum := own if received is None else received:
             self.group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
+        self._record_outer_momentum()  # A checkpoint from before the first outer step is complete too.
 
     def _record_outer_momentum(self) -> None:
         if len(flat := torch.from_numpy(self.group.member.outer_momentum())):
@@ -392,17 +391,17 @@ class Averaging(Strategy):
 
 
 class Diloco(Averaging):
-    """DiLoCo in `dunlin.join`. It starts from the outer momentum that the leader has loaded since it joined."""
-
-    _MOMENTUM_ADVICE = f"{Averaging._MOMENTUM_ADVICE}, and load it after join()"
+    """DiLoCo in `dunlin.join`. It starts from the outer momentum that the leader has loaded."""
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
         outer_momentum.install()
+        outer_momentum.adopt(state.find_script_objects().optimizers)
 
     def broadcast_initial_state(self) -> None:
         super().broadcast_initial_state()
-        outer_momentum.discard(self.parameters().values())  # from an earlier session
+        # Any other momentum comes from an earlier session.
+        outer_momentum.discard(filterfalse(outer_momentum.is_loaded, self.parameters().values()))
 
     def _prepare(self, optimizer: Optimizer) -> None:
         super()._prepare(optimizer)

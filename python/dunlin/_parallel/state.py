@@ -28,7 +28,7 @@ class ScriptObjects(NamedTuple):
 
 
 def find_script_objects() -> ScriptObjects:
-    """Scan the heap, which is slow. This runs only when a worker joins late."""
+    """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo starts."""
     gc.collect()
     kinds = (nn.Module, Optimizer, getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler))
     found = [each for each in gc.get_objects() if issubclass(type(each), kinds)]

@@ -961,7 +961,9 @@ def train_and_resume(uses_join):
     if not uses_join:
         dist.destroy_process_group()
         dist.init_process_group()
-    checkpoint = model_state, dict(optimizer_state) if launcher_rank() else optimizer_state
+    if launcher_rank():
+        del optimizer_state["param_groups"][0].dunlin_outer_momentum
+    checkpoint = model_state, optimizer_state
     return list(train_from(checkpoint, range(8, 16), uses_join=uses_join)[0].values())
 
 
@@ -972,26 +974,33 @@ def test_diloco_resumes_with_its_outer_momentum():
     torch.testing.assert_close(found[0], reference(16, interval=4, momentum=0.9, rate=0.7, inner_momentum=0))
 
 
-def load_and_join(checkpoint, strategy="diloco:4,momentum=0.9"):
+def load_and_join(checkpoint, steps):
+    """Resume a model with two optimizers. Without `checkpoint`, start with a local step."""
     network = mlp()
-    optimizer = sgd(network)
-    optimizer.load_state_dict(checkpoint)
-    flock = dunlin.join(network, optimizer, strategy=strategy)
-    with warnings.catch_warnings(record=True) as caught:
-        train(network, optimizer, map(batch, range(4)))
+    optimizers = [torch.optim.Adam(layer.parameters(), lr=0.01) for layer in network[::2]]
+    for target, state in zip([network, *optimizers], copy.deepcopy(checkpoint), strict=False):
+        target.load_state_dict(state)
+    if not checkpoint:
+        train(network, optimizers[0], [batch(0)])
+    flock = dunlin.join(network, optimizers[0], strategy="diloco:4")
+    for step in steps:
+        train(network, optimizers[step % 2], [batch(step)])
     flock.leave()
-    return optimizer.state_dict(), [str(warning.message) for warning in caught]
+    torch.save([each.state_dict() for each in (network, *optimizers)], file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()))
 
 
-def load_before_joining():
-    checkpoint, at_start = load_and_join(sgd(mlp()).state_dict())
-    return at_start + load_and_join(checkpoint, "diloco:4,momentum=0")[1], load_and_join(checkpoint)[1]
+def load_before_joining(checkpoints):
+    warnings.filterwarnings("error", ".*outer momentum")
+    if checkpoints:  # Only the first load precedes every `join`.
+        return [load_and_join(checkpoints[launcher_rank()], range(4, 8))[0] for _ in range(2)]
+    load_and_join(load_and_join([], range(2)), range(1))  # This checkpoint precedes the first outer step.
+    return load_and_join([], range(4)), load_and_join([], range(8))[0]
 
 
-def test_join_warns_if_the_optimizer_was_loaded_earlier():
-    (needless, (warning,)), other = launch(load_before_joining)
-    assert "load it after join()" in warning
-    assert (needless, other) == ([], ([], []))
+def test_join_resumes_the_outer_momentum_of_optimizers_that_were_loaded_earlier():
+    checkpoints, expected = zip(*launch(load_before_joining, None), strict=True)
+    assert_identical([*expected, *launch(load_before_joining, checkpoints)[0]])
 
 
 def load_an_unsuitable_checkpoint():
@@ -999,7 +1008,7 @@ def load_an_unsuitable_checkpoint():
     optimizer = sgd(mlp()[0])
     with pytest.raises(ValueError, match="doesn't match"):
         optimizer.load_state_dict(checkpoint)
-    return hasattr(optimizer.state_dict(), "dunlin_outer_momentum")
+    return hasattr(optimizer.state_dict()["param_groups"][0], "dunlin_outer_momentum")
 
 
 def test_a_rejected_checkpoint_leaves_no_outer_momentum():
@@ -1773,6 +1782,7 @@ def test_state_is_saved_if_the_job_cannot_continue(tmp_path, fault, min_workers,
 
 
 def warm_up_and_train():
+    warnings.filterwarnings("error", ".*not the outer momentum")
     optimizer = sgd(model := mlp())
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -1785,6 +1795,7 @@ def test_steps_before_ddp_stay_local_as_with_gloo():
     settings = [Settings("allreduce"), None]
     found, expected = (launch(in_group, each, warm_up_and_train) for each in settings)
     torch.testing.assert_close(found, [(weights, 1) for weights, _ in expected])
+    assert [count for _, count in launch(in_group, Settings("diloco:4"), warm_up_and_train)] == [1, 1]
 
 
 def train_and_copy_weights(averages_first):

@@ -54,7 +54,8 @@ def outer_momentum_of_a_gan(critic_steps):
     for step, index in enumerate(([0] * critic_steps + [1]) * 4):
         models[1 - index].eval()
         train(models[index].train(), optimizers[index], [batch(step)])
-    return [sum(map(torch.norm, it.state_dict().dunlin_outer_momentum.values())) > 0 for it in optimizers]
+    groups = [optimizer.state_dict()["param_groups"][0] for optimizer in optimizers]
+    return [sum(map(torch.norm, group.dunlin_outer_momentum.values())) > 0 for group in groups]
 
 
 @pytest.mark.parametrize("critic_steps", [1, 3])
