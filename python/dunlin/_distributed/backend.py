@@ -20,6 +20,7 @@ from torch import nn
 from torch.distributed import device_mesh, distributed_c10d
 from torch.distributed import utils as dist_utils
 from torch.distributed.algorithms import Join
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parametrize, prune
@@ -93,6 +94,7 @@ class Backend:
         _call_before(Join, "__init__", self._before_join)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
         _wrap([DistributedDataParallel], "_find_common_rank", self._choose_source)
+        _wrap([DistributedDataParallel], "_register_builtin_comm_hook", _register_builtin_hook)
         if settings.replaces_reduction:
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
         if settings.options.interval:
@@ -404,6 +406,12 @@ def _monitored_barrier(
     """Replace PyTorch's function, which accepts only Gloo."""
     timeout = timedelta(seconds=timeout) if isinstance(timeout, int | float) else timeout
     (group or distributed_c10d._get_default_group()).monitored_barrier(timeout, wait_all_ranks)
+
+
+def _register_builtin_hook(_: object, ddp: Any, comm_hook_type: Any) -> None:
+    """Register the Python equivalent of a native hook, which cannot read the results of a group written in Python."""
+    hooks = {"ALLREDUCE": allreduce_hook, "FP16_COMPRESS": fp16_compress_hook}
+    ddp.register_comm_hook(None, hooks[comm_hook_type.name])
 
 
 def _reject_second_hook(ddp: Any, /, *_: Any, **__: Any) -> None:

@@ -224,6 +224,17 @@ class ElasticProcessGroup(ProcessGroup):
         if root not in self._job.group.participants:
             self._job.fail(f"rank {root} has failed, and it is the root of this {name}; use rank 0 as the root")
 
+    @property
+    def _is_training(self) -> bool:
+        return any(model.training for model in self._job.training.models)
+
+    @property
+    def _is_evaluating(self) -> bool:
+        """Whether a gather may collect predictions. The constructor of DDP gathers the numbers of parameters."""
+        if self._is_training or is_called_from("_verify_param_shape_across_processes"):
+            return False
+        return bool(self._job.training.models) or not torch.is_grad_enabled()
+
     def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
         """Return the tensor of each rank. A failed rank's is copied from a surviving rank, if that is allowed."""
         headers = self.run(_describe(name, tensor), list, partial(_to_bytes, tensor))
@@ -235,15 +246,14 @@ class ElasticProcessGroup(ProcessGroup):
                 f"{_describe(name, tensor)} needs the values of rank {failed[0]}, which has failed. If they are used "
                 "only for metrics, pass --approximate-gather to substitute those of a surviving rank"
             )
-        is_evaluating = not any(model.training for model in self._job.training.models)
-        if failed and is_evaluating and not self._job.settings.approximate_gather:
+        if failed and not self._job.settings.approximate_gather and self._is_evaluating:
             self._job.group.warn_once(
                 "gather",
                 f"rank {failed[0]} has failed, so {name} repeats the value of a surviving rank in its place. That "
                 "estimates a metric, but gathered predictions are wrong",
                 even_if_alone=True,
             )
-        if failed and not is_evaluating and tensor.numel() > 1:
+        if failed and self._is_training and tensor.numel() > 1:
             self._job.group.warn_once(
                 "gather in training",
                 f"rank {failed[0]} has failed, so --approximate-gather repeats the values of a surviving rank in "

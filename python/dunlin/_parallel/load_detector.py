@@ -62,6 +62,6 @@ class LoadDetector:
 
 
 def _distance(slot: Slot, copy: Tensor) -> float:
-    """Return the norm of the difference. Equal infinities, as in an attention mask, do not differ."""
+    """Return the norm of the difference. Equal NaNs and infinities, as in an attention mask, do not differ."""
     distance = float(torch.dist(slot.parameter.detach().to(copy.dtype), copy.to(slot.parameter.device)))
     return 0.0 if isnan(distance) and has_values(slot.parameter, copy) else distance

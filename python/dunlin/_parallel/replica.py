@@ -203,10 +203,16 @@ def torch_world_size() -> int:
 
 
 def has_values(tensor: Tensor, values: Tensor) -> bool:
-    """Return whether `tensor` equals `values`, after those are converted to its device and type."""
+    """Return whether `tensor` equals `values`, after those are converted to its device and type.
+
+    A NaN equals its copy.
+    """
     if tensor.layout != torch.strided or tensor.is_quantized:
         return checksum(tensor) == checksum(values)
-    return tensor.shape == values.shape and not tensor.is_meta and bool(torch.equal(tensor, values.to(tensor)))
+    if tensor.shape != values.shape or tensor.is_meta:
+        return False
+    values = values.to(tensor)
+    return torch.equal(tensor, values) or (bool(values.isnan().any()) and checksum(tensor) == checksum(values))
 
 
 def digest(lines: list[str]) -> int:

@@ -119,13 +119,15 @@ class Branches(nn.Module):
 
 
 def ddp_features():
-    results = []
-    for feature in ("buffers", "unused", "static", "views", "hook", "uneven", "compiled"):
+    results, builtin_hooks = [], dist.BuiltinCommHookType.__members__
+    for feature in ("buffers", "unused", "static", "views", "hook", *builtin_hooks, "uneven", "compiled"):
         options = {"unused": "find_unused_parameters", "static": "static_graph", "views": "gradient_as_bucket_view"}
         network = Branches() if feature == "unused" else mlp(nn.BatchNorm1d(16))
         model = DistributedDataParallel(network, **{options[feature]: True} if feature in options else {})
         if feature == "hook":
             model.register_comm_hook(None, fp16_compress_hook)
+        if feature in builtin_hooks:
+            model._register_builtin_comm_hook(builtin_hooks[feature])
         is_uneven = feature in ("uneven", "unused")
         with model.join() if is_uneven else nullcontext():
             steps = 3 + launcher_rank() * is_uneven
@@ -541,6 +543,23 @@ def test_a_collective_that_needs_the_failed_rank_ends_the_job(tmp_path, last_cal
     assert "rank 2 cannot continue" in results[2]
     # If rank 2 stops first, rank 0 may save the same state again in the next generation.
     assert {torch.load(path)["steps"] for path in tmp_path.iterdir()} == {7}
+
+
+def wrap_after_a_failure():
+    await_all_ranks()
+    if launcher_rank():
+        die()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        dist.all_gather(sizes := list(torch.empty(2)), torch.tensor(5.0))
+        models = [DistributedDataParallel(mlp().eval()) for _ in range(2)]
+    with pytest.warns(RuntimeWarning, match="gathered predictions are wrong"):
+        dist.all_gather(list(torch.empty(2)), models[0](batch(0)[0]).detach().sum())
+    return sizes
+
+
+def test_a_failure_before_ddp_gives_no_warning_about_predictions():
+    assert launch(in_group, Settings(), wrap_after_a_failure) == [[5, 5], None]
 
 
 def gather_rows_and_objects():
@@ -1046,6 +1065,18 @@ def test_a_load_is_detected_among_other_changes():
     scripts = [partial(without, Averaging, "changed_slots", partial(roll_back, has_nan)) for has_nan in (False, True)]
     expected = launch(in_group, Settings("local:4"), without, LoadDetector, "before_step", partial(roll_back, False))[0]
     assert_identical([expected, *launch(in_successive_groups, Settings("diloco:4"), *scripts)[0]])
+
+
+def diverge_on_rank_1():
+    model = DistributedDataParallel(mlp())
+    points, *others = batch(0)
+    train(model, sgd(model), [(points * (torch.nan if launcher_rank() else 1), *others)])
+    warnings.simplefilter("error")
+    return [bool(tensor.isnan().all()) for tensor in model.state_dict().values()]
+
+
+def test_nan_weights_are_averaged_and_not_reported_as_a_change_by_the_script():
+    assert launch(in_group, Settings("local:4"), diverge_on_rank_1) == [[True] * 4] * 2
 
 
 def save_before_backward():
@@ -1880,6 +1911,8 @@ def unsupported_features():
         ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1).step()
     with rejected("own communication hook"):
         model.register_comm_hook(None, fp16_compress_hook)
+    with rejected("own communication hook"):
+        model._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)
     with rejected("for scripts without dunlin.join"):
         dunlin.join(model, sgd(model))
     with rejected(r"rank 0 is in all_reduce SUM of 1 values .* rank 1 is in all_reduce SUM of 2 values"):
