@@ -106,6 +106,9 @@ class Statistics:
         """Checks that the summary of all partitions includes rows with a positive weight."""
         if not self.rows:
             raise ValueError("the training data has no rows")
+        with _columns.checking("features"):
+            if self.sizes == [0]:
+                raise ValueError("the feature vectors have the size 0; check the stage that selects or assembles them")
         with _columns.checking("weight"):
             if not self.weight:
                 raise ValueError("all weights are zero; at least one must be positive")

@@ -58,9 +58,10 @@ class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.Def
     def _select(self, dataset: DataFrame) -> dict[str, Column]:
         """Returns the columns to train on, by the names under which the CLI reads them."""
         columns = {"features": _columns.vectors(dataset, self._get("featuresCol"))}
-        for role in ("label", "weight"):
-            if self.hasParam(f"{role}Col") and (name := self._get(f"{role}Col")):
-                columns[role] = _columns.numbers(dataset, name)
+        if self.hasParam("labelCol"):
+            columns["label"] = _columns.numbers(dataset, self._get("labelCol"))
+        if self.hasParam("weightCol") and (name := self._get("weightCol")):
+            columns["weight"] = _columns.numbers(dataset, name)
         return columns
 
     def _prepare(self, batch: Any) -> Any:

@@ -9,6 +9,8 @@ import numpy as np
 from pyspark.ml.functions import array_to_vector
 from pyspark.ml.linalg import DenseMatrix
 from pyspark.sql import DataFrame, SparkSession
+from scipy.sparse import issparse
+from scipy.spatial.distance import cdist
 
 from .. import _core, _data
 from .._messages import warn
@@ -20,6 +22,8 @@ from ._storage import Arrays
 
 #: The prefix of the arrays that hold the files of a saved Dunlin model.
 _FILE = "file:"
+#: The maximum number of values that `_nearest_center` converts to dense rows at a time.
+_MAX_DENSE_VALUES = 1 << 22
 
 
 class _KMeansParams(HasFeatures, HasPrediction, HasWeight):
@@ -31,11 +35,22 @@ class _KMeansParams(HasFeatures, HasPrediction, HasWeight):
 
 
 def _nearest_center(arrays: Arrays, vectors: Any) -> Any:
-    # Centering avoids cancellation if the data is far from the origin.
-    mean = arrays["centers"].mean(axis=0)
-    centers = arrays["centers"] - mean
-    products = _columns.to_matrix(vectors, len(mean)) @ centers.T - centers @ mean
-    return (np.square(centers).sum(axis=1) - 2 * products).argmin(axis=1)[:, None]
+    """Compares the distances by a matrix product, or by subtraction for the rows where rounding could decide."""
+    centers = arrays["centers"]
+    size, squares = centers.shape[1], np.square(centers).sum(axis=1)
+    matrix = _columns.to_matrix(vectors, size)
+    scores = squares - 2 * (matrix @ centers.T)
+    nearest = scores.argmin(axis=1)
+    # A center nearer to x than c has a norm below 2|x| + |c|, which bounds the rounding error of its score.
+    norms = np.ravel(abs(matrix).sum(axis=1))
+    errors = (size + 1) * np.finfo(np.float64).eps * np.square(3 * norms + np.sqrt(squares[nearest]))
+    uncertain = np.flatnonzero((scores <= (scores.min(axis=1) + 2 * errors)[:, None]).sum(axis=1) > 1)
+    step = max(1, _MAX_DENSE_VALUES // size)
+    for start in range(0, len(uncertain), step):
+        rows = uncertain[start : start + step]
+        dense = matrix[rows].toarray() if issparse(matrix) else matrix[rows]
+        nearest[rows] = cdist(dense, centers, "sqeuclidean").argmin(axis=1)
+    return nearest[:, None]
 
 
 class KMeansModel(Model, _KMeansParams):
@@ -98,6 +113,8 @@ class LDAModel(Model, _LDAParams):
 
     def describeTopics(self, maxTermsPerTopic: int = 10) -> DataFrame:
         """Returns the most probable words of each topic, in the columns `topic`, `termIndices` and `termWeights`."""
+        if maxTermsPerTopic < 1:
+            raise ValueError(f"maxTermsPerTopic={maxTermsPerTopic}: expected at least 1")
         rows = []
         for topic, weights in enumerate(self._arrays["topics"].T):
             words = np.argsort(-weights, kind="stable")[:maxTermsPerTopic]

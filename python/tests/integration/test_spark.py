@@ -27,6 +27,7 @@ from dunlin.spark import (
     LogisticRegressionModel,
     _barrier,
 )
+from dunlin.spark._clustering import _nearest_center
 from dunlin.spark._rendezvous import Rendezvous
 from pyspark import TaskContext
 from pyspark.ml import Pipeline, PipelineModel, classification, recommendation, regression
@@ -218,6 +219,15 @@ def test_kmeans_finds_the_means_even_if_a_worker_has_no_rows(spark):
     (clusters,) = collect(model.transform(frame), "prediction")
     means = np.array([points[labels == label].mean(axis=0) for label in labels])
     np.testing.assert_allclose(np.array(model.clusterCenters())[clusters], means, rtol=0, atol=0.07)
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+@pytest.mark.parametrize(("origin", "outlier"), [(0, 9), (0, 1e10), (1e9, 9), (1e9, 1e18)])
+def test_kmeans_assigns_the_nearest_center_despite_large_values(origin, outlier, is_sparse):
+    centers = origin + np.array([[0.0, 0], [1, 1], [outlier, 0], [2, 2]])
+    layout = {"type": 0, "size": 2, "indices": [0, 1]} if is_sparse else {"type": 1, "size": 2, "indices": []}
+    vectors = pa.array([{**layout, "values": point} for point in [*(centers + 0.4), *(centers - 0.4)]])
+    assert _nearest_center({"centers": centers}, vectors).ravel().tolist() == [0, 1, 2, 3] * 2
 
 
 @pytest.mark.parametrize("is_implicit", [False, True])
@@ -452,6 +462,8 @@ def test_unsupported_parameters_are_rejected():
         KMeans(checkpointDir="hdfs://host/directory")
     with pytest.raises(ValueError, match="asymmetric priors"):
         LDA(k=2, docConcentration=[0.1, 0.2])
+    with pytest.raises(ValueError, match="maxTermsPerTopic=-1: expected at least 1"):
+        LDAModel({"topics": np.ones((2, 1))}).describeTopics(-1)
 
 
 def test_parameters_take_the_forms_of_mllib(rows, tmp_path):
@@ -501,6 +513,7 @@ def test_tiny_data_and_unlimited_batches_work_with_the_defaults(spark, tmp_path)
     [
         (KMeans(numWorkers=3, slotTimeout=0), "true", "numWorkers=3 needs as many task slots"),
         (KMeans(featuresCol="a"), "true", "column 'a' has the type double"),
+        (LinearRegression(labelCol=""), "true", "column '' does not exist"),
         (LinearRegression(fitIntercept=False, regParam=0.5), "id < 0", "no rows"),
         (ALS(userCol="id", itemCol="class", ratingCol="a", implicitPrefs=True), "true", "negative ratings"),
         (KMeans(), "id < 0", "no rows"),
@@ -538,6 +551,11 @@ def summarize(estimator, **columns):
 def test_numbers_beyond_single_precision_are_rejected(estimator, columns, message):
     with pytest.raises(ValueError, match=message):
         summarize(estimator(), **columns)
+
+
+def test_empty_feature_vectors_are_rejected():
+    with pytest.raises(ValueError, match=r'vectors have the size 0; .*"features"'):
+        summarize(LinearRegression(), features={"type": 1, "size": 0, "indices": [], "values": []})
 
 
 def test_standardizing_without_an_intercept_reports_different_sizes(spark):
