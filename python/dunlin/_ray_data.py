@@ -34,6 +34,9 @@ _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 #: The Arrow extension type in which Ray stores the values that Arrow cannot represent.
 _PICKLED_TYPE = "ray.data.arrow_pickled_object"
 
+#: The index of each block and a reference to it, by the name of the dataset.
+_Blocks = dict[str, list[tuple[int, Any]]]
+
 
 def connect() -> None:
     """Connects to Ray unless the caller has. A Ray instance that this starts reports no usage statistics."""
@@ -131,21 +134,24 @@ def _prepare_block(block: Any) -> Any:
 
 
 class _Rank:
-    """The actor of one rank. If it or its node fails, Ray may construct it again and repeat the call to `train`."""
+    """The actor of one rank. If it or its node fails, Ray may construct it again and repeat the call to `train`.
 
-    def __init__(self, rank: int, blocks: dict[str, list[tuple[int, Any]]]) -> None:
+    The calls receive the blocks, because Ray logs an error if a restartable actor is constructed with references.
+    """
+
+    def __init__(self, rank: int) -> None:
         # Removing the placement group sends SIGTERM twice. Ray's handler raises `SystemExit`, which prints a traceback
         # if it interrupts a finalizer.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        self._rank, self._blocks = rank, blocks
+        self._rank = rank
         self._is_written = False
 
-    def write(self) -> None:
+    def write(self, blocks: _Blocks) -> None:
         """Fetches and stores this rank's blocks, one at a time, unless it already has."""
         if self._is_written:
             return
         self._spool = Spool(self._rank, term="block")
-        for name, references in self._blocks.items():
+        for name, references in blocks.items():
             self._spool.write(name, ((index, _prepare_block(ray.get(reference))) for index, reference in references))
         if failure := self._spool.failure:
             self._spool.close()
@@ -156,9 +162,9 @@ class _Rank:
         """Returns the environment variables that make this rank the leader."""
         return leader_variables()
 
-    def train(self, restarts: int, *arguments: Any) -> Result | None:
+    def train(self, blocks: _Blocks, restarts: int, *arguments: Any) -> Result | None:
         """Calls `Spool.train`, and calls it again up to `restarts` times if the CLI is killed or fails."""
-        self.write()
+        self.write(blocks)
         with closing(self):
             for _ in range(restarts):
                 with suppress(RuntimeError):
@@ -173,9 +179,7 @@ class _Rank:
 
 
 @contextmanager
-def _start_actors(
-    blocks: dict[str, list[tuple[int, Any]]], restarts: list[int], timeout: float
-) -> Iterator[tuple[list[Any], list[Any]]]:
+def _start_actors(restarts: list[int], timeout: float) -> Iterator[tuple[list[Any], list[Any]]]:
     """Starts an actor for each limit in `restarts`. Yields the actors, and a list for their calls that may be pending.
 
     Afterwards, the actors get time to finish those calls, unless the driver was interrupted, and are then terminated.
@@ -187,9 +191,8 @@ def _start_actors(
     try:
         with _reserve_cpus(len(restarts), timeout) as placements:
             for rank, (placement, limit) in enumerate(zip(placements, restarts, strict=True)):
-                share = {name: indexed[rank :: len(restarts)] for name, indexed in blocks.items()}
                 options = {"scheduling_strategy": placement, "max_restarts": limit, "max_task_retries": limit}
-                ranks.append(actor.options(**options).remote(rank, share))
+                ranks.append(actor.options(**options).remote(rank))
             exit_timeout = _EXIT_TIMEOUT
             try:
                 yield ranks, calls
@@ -207,7 +210,7 @@ def _start_actors(
             ray.kill(rank)  # Otherwise, Ray keeps trying to restart it.
 
 
-def _compute_blocks(datasets: dict[str, Any], timeout: float) -> dict[str, list[tuple[int, Any]]]:
+def _compute_blocks(datasets: dict[str, Any], timeout: float) -> _Blocks:
     """Returns the index of each Arrow block of the `datasets` and a reference to it, once all exist."""
     # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
     blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
@@ -232,17 +235,18 @@ def fit(
 ) -> Result:
     """Runs the CLI with `arguments` on the training and test `datasets`. Block i goes to rank i modulo `workers`."""
     blocks = _compute_blocks(datasets, timeout)
+    shares = [{name: indexed[rank::workers] for name, indexed in blocks.items()} for rank in range(workers)]
     restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
 
     def attempt() -> Result:
         try:
-            with _start_actors(blocks, restarts, timeout) as (ranks, calls):
-                calls += [rank.write.remote() for rank in ranks]
+            with _start_actors(restarts, timeout) as (ranks, calls):
+                calls += [rank.write.remote(share) for rank, share in zip(ranks, shares, strict=True)]
                 ray.get(calls)
                 variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
                 runs = [
                     ranks[rank].train.remote(
-                        restarts[rank], arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
+                        shares[rank], restarts[rank], arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
                     )
                     for rank in range(workers)
                 ]

@@ -177,8 +177,8 @@ def main():
         killing.result()
     np.testing.assert_array_equal(run.table("weights"), expected.table("weights"))
     # Ray also kills the children of the actor.
-    killed = ray.remote(dunlin._ray_data._Rank).remote(0, {"killed": [(0, dataset.to_arrow_refs()[0])]})
-    ray.get(killed.write.remote())
+    killed = ray.remote(dunlin._ray_data._Rank).remote(0)
+    ray.get(killed.write.remote({"killed": [(0, dataset.to_arrow_refs()[0])]}))
     (blocks,) = Path(tempfile.gettempdir()).glob("dunlin-*/killed")
     ray.kill(killed)
     deadline = time.monotonic() + 60

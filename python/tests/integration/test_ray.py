@@ -26,4 +26,5 @@ def test_ray_matches_threads(tmp_path, capfd):
     print(output)  # A failure shows it in full.
     assert "in sigterm_handler" not in output
     assert "Unhandled error" not in output
+    assert "the actor restart will fail" not in output
     assert not list(spools.glob("dunlin-*/train"))
