@@ -260,4 +260,17 @@ def _record_batches(data: Any) -> Iterator[Any]:
 
 
 def _schema_and_dictionaries(batch: Any) -> tuple[Any, list[Any]]:
-    return batch.schema, [column.dictionary for column in batch.columns if hasattr(column, "dictionary")]
+    return batch.schema, [dictionary for column in batch.columns for dictionary in _dictionaries(column)]
+
+
+def _dictionaries(array: Any) -> Iterator[Any]:
+    """Yields the dictionaries of an Arrow array, including those in its lists, maps and structs."""
+    import pyarrow
+
+    if isinstance(array, pyarrow.DictionaryArray):
+        yield array.dictionary
+    elif isinstance(array, pyarrow.StructArray):
+        for index in range(array.type.num_fields):
+            yield from _dictionaries(array.field(index))
+    elif hasattr(array, "values"):
+        yield from _dictionaries(array.values)

@@ -231,3 +231,21 @@ def test_dataframes_are_partitions_too():
 def test_invalid_arguments_are_rejected(batches, options, error, message):
     with pytest.raises(error, match=message):
         dunlin.train("kmeans", dunlin.Partitions(batches), **{"cluster": dunlin.from_env(), **options})
+
+
+@pytest.mark.parametrize("kind", ["list", "struct", "map"])
+def test_nested_dictionaries_may_differ_between_batches(kind, monkeypatch):
+    def batch(x, tag):
+        tags = pa.array([tag]).dictionary_encode()
+        nested = {
+            "list": pa.ListArray.from_arrays([0, 1], tags),
+            "struct": pa.StructArray.from_arrays([tags], ["tag"]),
+            "map": pa.MapArray.from_arrays([0, 1], ["tag"], tags),
+        }
+        return pa.record_batch({"x": [x], "tags": nested[kind]})
+
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    data = dunlin.Partitions([batch(1.0, "a"), batch(3.0, "b")])
+    model = dunlin.train("kmeans", data, label="none", ignore=["tags"], set={"clusters": 1}, cluster=dunlin.from_env())
+    assert model.table("centres").item() == 2
