@@ -31,6 +31,10 @@ _POSITION_NOT_FOUND = (
     "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did, "
     "loop over epochs instead of counting steps, and call set_epoch() if it starts from a checkpoint"
 )
+_AMBIGUOUS_OPTIMIZERS = (
+    "several {} optimizers have the same parameters, so this late joiner has given all of them the state of the one "
+    "that stepped last. That is wrong if the script uses more than one; keep each in a variable of the training loop"
+)
 _OUTDATED_MODULE = (
     "this process joined late, and its layer {} outside the joined models has other weights than on the other "
     "processes. If the loss uses that module, or the script saves it, as with a teacher or a moving average, the "
@@ -243,6 +247,8 @@ class Session:
             state.load_training_state(self.replica, objects, snapshot)
         except ValueError as error:
             strategy.group.fail(str(error))
+        if ambiguous := state.find_ambiguous(self.replica, objects.optimizers):
+            strategy.group.warn_once("optimizers", _AMBIGUOUS_OPTIMIZERS.format(type(ambiguous[0]).__name__))
         outside = outside_modules.summarize(self.replica, objects.modules)
         if layer := outside_modules.find_outdated(outside, snapshot["outside"]):
             strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))

@@ -104,11 +104,20 @@ def has_trained(optimizer: Optimizer) -> bool:
     )
 
 
+def find_ambiguous(replica: Replica, optimizers: Iterable[Optimizer]) -> list[Optimizer]:
+    """Return the `optimizers` that differ from another in neither their class, their parameters nor a variable."""
+    return list(_duplicates(_keys_by_variable(replica, optimizers)))
+
+
 def _keys_by_variable(replica: Replica, optimizers: Iterable[Optimizer]) -> dict[Optimizer, str]:
-    """Return distinct keys for the `optimizers` that have the same class and parameters as another."""
+    """Return longer keys for the `optimizers` that have the same class and parameters as another."""
     keys = {optimizer: replica.optimizer_key(optimizer) for optimizer in optimizers if replica.slots_of(optimizer)}
+    return {each: f"{key} in {find_path(each)}" for each, key in _duplicates(keys).items()}
+
+
+def _duplicates(keys: dict[Optimizer, str]) -> dict[Optimizer, str]:
     counts = Counter(keys.values())
-    return {each: f"{key} in {path}" for each, key in keys.items() if counts[key] > 1 and (path := find_path(each))}
+    return {each: key for each, key in keys.items() if counts[key] > 1}
 
 
 def _names(replica: Replica, optimizer: Optimizer) -> list[list[str]]:
@@ -144,7 +153,8 @@ def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
 
 def training_state(replica: Replica, objects: ScriptObjects) -> State:
     """Return everything that a late joiner needs in order to take the same next step."""
-    alike = {key: optimizer for optimizer, key in _keys_by_variable(replica, objects.optimizers).items()}
+    keys = _keys_by_variable(replica, objects.optimizers)
+    alike = {keys[optimizer]: optimizer for optimizer in keys.keys() - _duplicates(keys).keys()}
     return {
         **model_state(replica),
         "optimizers": optimizer_states(replica, {**replica.optimizers, **alike}),

@@ -4,6 +4,7 @@ import io
 import logging
 import random
 import threading
+import warnings
 from collections import defaultdict
 from contextlib import nullcontext
 from itertools import islice
@@ -156,22 +157,30 @@ def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path
 
 
 def alternate_optimizers():
+    """Only closures hold `slow`, and the two optimizers in `ambiguous`."""
+
+    def hide(optimizer):
+        return lambda: optimizer
+
     model = mlp()
-    optimizers = {rate: torch.optim.Adam(model.parameters(), rate) for rate in (0.1, 0.01, 0.001)}
-    fast, slow, unused = optimizers.values()
+    fast, unused = (torch.optim.Adam(model.parameters(), rate) for rate in (0.1, 0.001))
+    slow, ambiguous = hide(torch.optim.Adam(model.parameters(), 0.01)), hide([sgd(model), sgd(model)])
     flock = dunlin.join(model, fast, "local:2")
-    for index, batch in enumerate(flock.loader(classification(40), 2)):
-        if (flock.rank, index) == (1, 2):
-            die()
-        await_joiner(flock, 2)
-        for optimizer in (fast, slow):
-            train(model, optimizer, [batch])
+    with warnings.catch_warnings(record=True) as caught:
+        for index, batch in enumerate(flock.loader(classification(40), 2)):
+            if (flock.rank, index) == (1, 2):
+                die()
+            await_joiner(flock, 2)
+            train(model, slow(), [batch])
+            train(model, fast, [batch])
     flock.leave()
-    return [(each.param_groups[0]["lr"], len(each.state)) for each in (fast, slow, unused)]
+    states = [(each.param_groups[0]["lr"], len(each.state)) for each in (fast, slow(), unused, *ambiguous())]
+    return states[:3], sum("several SGD optimizers" in str(warning.message) for warning in caught)
 
 
 def test_a_late_joiner_distinguishes_optimizers_of_the_same_parameters():
-    assert launch(alternate_optimizers, replace=True) == [[(0.1, 4), (0.01, 4), (0.001, 0)]] * 2
+    states = [(0.1, 4), (0.01, 4), (0.001, 0)]
+    assert launch(alternate_optimizers, replace=True) == [(states, 0), (states, 1)]
 
 
 def freeze_before_a_join():
