@@ -232,3 +232,32 @@ impl Link for TcpLink {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+    use crate::failure_detector::{AbortPolicy, HeartbeatTimeout};
+    use crate::stream::Stream;
+    use std::net::{TcpListener, TcpStream};
+
+    /// Returns a connection to rank 0, and the socket at its other end.
+    fn connect() -> (Vec<(usize, Connection)>, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        (vec![(0, Connection::new(Stream::new(socket, None)).unwrap())], listener.accept().unwrap().0)
+    }
+
+    /// The control connection stays open, like one whose news the heartbeat thread has not yet read.
+    #[test]
+    fn finish_fails_if_a_peer_has_closed_without_a_goodbye() {
+        let ((control, _peer_control), (data, peer_data)) = (connect(), connect());
+        let (timeout, policy) =
+            (HeartbeatTimeout(Duration::from_secs(60)), AbortPolicy::new(true, |_| false));
+        let detector = HeartbeatThread::start((1, 2), control, timeout, policy).unwrap();
+        let mut link = TcpLink::new(1, data, detector, false).unwrap();
+        drop(peer_data);
+        let Err(Error::Lost(failure)) = link.finish() else { panic!("expected a rank failure") };
+        assert_eq!((failure.rank, failure.cause.as_str()), (0, "its connection closed"));
+    }
+}

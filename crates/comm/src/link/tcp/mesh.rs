@@ -347,9 +347,10 @@ impl Mesh {
         })
     }
 
-    /// Returns whether every peer has sent a goodbye and all queued data is written.
+    /// Returns whether every peer has sent a goodbye and all queued data is written. That never holds if a peer has
+    /// closed its connection without a goodbye, but the failure detector then reports a failure within about a second.
     pub(super) fn is_done(&self) -> bool {
-        self.peers.iter().all(|peer| peer.is_closed || (peer.sent_goodbye && !peer.connection.is_writing()))
+        self.peers.iter().all(|peer| peer.sent_goodbye && (peer.is_closed || !peer.connection.is_writing()))
     }
 }
 

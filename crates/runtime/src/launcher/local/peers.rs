@@ -14,8 +14,6 @@ use std::time::Duration;
 
 /// The channel on which a launcher reports that one of its ranks has finished.
 const FINISHED: Channel = Channel::USER;
-/// The channel on which the host then confirms that it admits no more nodes.
-const CONFIRMED: Channel = Channel(Channel::USER.0 + 1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a rendezvous.
@@ -115,7 +113,7 @@ fn await_restart(hosts: &Hosts, mut comm: Comm, finishes: &Receiver<()>) -> Opti
         match finishes.recv_timeout(POLL_INTERVAL) {
             Ok(()) => {
                 for node in 0..comm.size() {
-                    let _ = comm.send(node, FINISHED, Message::new(&(), Buffer::new())); // The next call reports the error.
+                    let _ = comm.send(node, FINISHED, Message::new(&(), Buffer::new())); // Closing reports the error.
                 }
                 break;
             }
@@ -128,15 +126,5 @@ fn await_restart(hosts: &Hosts, mut comm: Comm, finishes: &Receiver<()>) -> Opti
         }
     }
     // The host may have announced an arrival before it learned of the finished rank. A failure no longer causes a restart.
-    confirm_finish(comm).err().as_ref().map(RestartCause::of).filter(|cause| *cause == RestartCause::Arrival)
-}
-
-/// Closes `comm` once the host knows of the finished rank. Closing alone can succeed although the host has left for a restart.
-fn confirm_finish(mut comm: Comm) -> comm::Result<()> {
-    if comm.rank() == 0 {
-        (1..comm.size()).try_for_each(|node| comm.send(node, CONFIRMED, Message::new(&(), Buffer::new())))?;
-    } else {
-        comm.recv(CONFIRMED, Some(0), "the confirmation of a finished rank")?;
-    }
-    comm.close()
+    comm.close().err().as_ref().map(RestartCause::of).filter(|cause| *cause == RestartCause::Arrival)
 }
