@@ -21,7 +21,7 @@ mod values;
 mod vectors;
 mod warnings;
 
-pub(crate) use file::{BatchFile, ReadMode, VALUE_BYTES, nearest_batch_start};
+pub(crate) use file::{BatchFile, MemoryBudget, ReadMode, VALUE_BYTES, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use pandas::{RangeIndex, period_frequency};
 pub(crate) use partitions::{parse as directory_values, varying_keys};

@@ -15,9 +15,16 @@ pub(crate) fn add_location(location: &str, error: Error) -> Error {
     match error {
         Error::Damaged(cause) => {
             let cause: String = cause.lines().next().unwrap_or_default().chars().take(200).collect();
-            Error::Data(format!(
-                "{location}: the file is damaged or incomplete ({cause}); write or copy it again"
-            ))
+            // DuckDB's delta encoding overflows for large 32-bit integers.
+            let is_overflow =
+                cause.contains("'min_delta' too large") || cause.contains("first value too large");
+            let advice = match is_overflow {
+                true => {
+                    "if DuckDB has written it, write it again with PARQUET_VERSION v1, or cast large integers to BIGINT"
+                }
+                false => "write or copy it again",
+            };
+            Error::Data(format!("{location}: the file is damaged or incomplete ({cause}); {advice}"))
         }
         other => other,
     }

@@ -7,8 +7,8 @@ use crate::chunk_queue::ChunkQueue;
 use crate::collective::Group;
 use crate::column_lookup;
 use crate::columnar::{
-    BatchFile, FileWarnings, RangeIndex, ReadMode, Scalars, directory_values, has_inexact_duration,
-    has_wide_integers, period_frequency, varying_keys,
+    BatchFile, FileWarnings, MemoryBudget, RangeIndex, ReadMode, Scalars, directory_values,
+    has_inexact_duration, has_wide_integers, period_frequency, varying_keys,
 };
 use crate::container::is_columnar;
 use crate::decode_errors::{add_location, catch_panic, decode_error};
@@ -16,7 +16,7 @@ use crate::input::Input;
 use crate::messages::{join_truncated, unknown_name_error};
 use crate::parse::ParseResult;
 use crate::ratings::{find_training_user, is_user_name};
-use crate::splits::{FileSet, Manifest};
+use crate::splits::{FileRange, FileSet, Manifest};
 use crate::{Schema, Scratch, ScratchFile, multi_file, storage, timestamp};
 use arrow_array::{Array, RecordBatch};
 use arrow_schema::DataType;
@@ -44,6 +44,8 @@ pub struct IdColumns {
     pub(crate) manifest: OnceLock<Manifest>,
     /// The warnings about those files that came with the rows. An ID column may also be a feature.
     pub(crate) reported: OnceLock<FileWarnings>,
+    /// The limit under which those files were read.
+    pub(crate) budget: OnceLock<Option<MemoryBudget>>,
     file: Option<Arc<ScratchFile>>,
 }
 
@@ -65,6 +67,29 @@ impl Spool {
     fn end_row(&mut self) -> Result<()> {
         self.rows += 1;
         self.values.end_record()
+    }
+
+    /// Adds rows until there are `rows`. The last gets the `fields` at `positions`, without the `ending` of the line, and the
+    /// others get empty values.
+    fn fill_to<'a>(
+        &mut self,
+        rows: usize,
+        fields: impl Iterator<Item = &'a [u8]> + Clone,
+        positions: &[usize],
+        ending: &[u8],
+    ) -> Result<()> {
+        while self.rows < rows {
+            let is_current = self.rows + 1 == rows;
+            for position in positions {
+                let mut fields = fields.clone().skip(*position);
+                let field = fields.next().filter(|_| is_current).unwrap_or_default();
+                self.push(Some(
+                    field.strip_suffix(ending).filter(|_| fields.next().is_none()).unwrap_or(field),
+                ));
+            }
+            self.end_row()?;
+        }
+        Ok(())
     }
 
     /// Adds the rows of `next`, which has the same file.
@@ -93,6 +118,7 @@ impl IdColumns {
             owners: OnceLock::new(),
             manifest: OnceLock::new(),
             reported: OnceLock::new(),
+            budget: OnceLock::new(),
             file,
         })
     }
@@ -119,7 +145,8 @@ impl IdColumns {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
         let positions = positions(&self.names, &header, dialect.width.max(header.len()))?;
         let spool = self.new_spool(self.output_names(&header, &positions));
-        Ok(IdRecorder { columns: self, spool, positions, splitter: FieldSplitter::new(dialect.separator) })
+        let separator = dialect.separator;
+        Ok(IdRecorder { columns: self, spool, positions, separator, splitter: FieldSplitter::new(separator) })
     }
 
     /// Moves the values of a text table from the ranks that have parsed it to rank 0. All ranks must call this.
@@ -193,7 +220,8 @@ impl IdColumns {
             }
         };
         let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
-        let outcome = read_files(&files, has_rows, select, |_, rows, columns| {
+        let budget = self.budget.get().and_then(Option::as_ref);
+        let outcome = read_files(&files, has_rows, budget, select, |_, rows, columns| {
             for (column_type, column) in types.iter_mut().zip(&mut *columns) {
                 column.pad_timestamps();
                 column_type.add(column);
@@ -218,17 +246,21 @@ impl IdColumns {
 /// Passes each batch of the Parquet or Arrow `files` to `visit`, with the file's name and the number of rows. `select`
 /// chooses the columns from a file's column names. Files without rows are skipped, except the first one unless the dataset
 /// `has_rows`. The inner error is the name of a file of another kind.
-fn read_files(
-    files: &[String],
+fn read_files<'a>(
+    files: &'a [String],
     has_rows: bool,
+    budget: Option<&MemoryBudget>,
     mut select: impl FnMut(&BatchFile, &[&str]) -> Result<Vec<usize>>,
     mut visit: impl FnMut(&str, usize, &mut [TextColumn]) -> Result<()>,
-) -> Result<std::result::Result<FileWarnings, &str>> {
+) -> Result<std::result::Result<FileWarnings, &'a str>> {
     let (mut warnings, mut needs_rows) = (FileWarnings::default(), has_rows);
     for name in files {
         let file = match storage::metadata(name)? {
             Some(metadata) if metadata.bytes == 0 => continue,
-            Some(metadata) if is_columnar(name)? => BatchFile::open(name, metadata.bytes)?,
+            Some(metadata) if is_columnar(name)? => {
+                let range = FileRange { name, size: metadata.bytes, bytes: 0..metadata.bytes, frame: None };
+                BatchFile::open_within_budget(&range, budget)?
+            }
             _ => return Ok(Err(name)),
         };
         if std::mem::replace(&mut needs_rows, true) && !file.has_rows()? {
@@ -313,7 +345,7 @@ fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<Stri
         }
     };
     let mut ids = Vec::new();
-    let outcome = read_files(&files, true, select, |name, _, columns| {
+    let outcome = read_files(&files, true, None, select, |name, _, columns| {
         if let Some(id) = columns[0].find_rounded_integer() {
             return Err(Error::Data(format!(
                 "{name}: IDs such as {id} are floating-point numbers that may have been rounded to other IDs; save \
@@ -501,6 +533,7 @@ pub(crate) struct IdRecorder<'a> {
     columns: &'a IdColumns,
     spool: Spool,
     positions: Vec<usize>,
+    separator: Separator,
     splitter: FieldSplitter,
 }
 
@@ -509,24 +542,18 @@ impl IdRecorder<'_> {
     /// without values only once another row follows; they get empty IDs. The line includes any carriage return, which
     /// belongs to the value if a quoted field continues.
     pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> ParseResult<()> {
-        if !self.splitter.add(line)? {
-            return Ok(());
-        }
+        let IdRecorder { spool, positions, splitter, .. } = self;
         // On Windows, Python's `csv` module can end a line with two carriage returns.
         let ending = &line[line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1)..];
-        let spool = &mut self.spool;
-        while spool.rows < rows {
-            let is_current = spool.rows + 1 == rows;
-            for position in &self.positions {
-                let mut fields = self.splitter.untrimmed_fields().skip(*position);
-                let field = fields.next().filter(|_| is_current).unwrap_or_default();
-                spool.push(Some(
-                    field.strip_suffix(ending).filter(|_| fields.next().is_none()).unwrap_or(field),
-                ));
+        match self.separator {
+            // Without quotes, the fields after the last ID need not be found.
+            Separator::Byte(byte) if !splitter.is_open() && memchr::memchr(b'"', line).is_none() => {
+                spool.fill_to(rows, line.split(|other| *other == byte), positions, ending)
             }
-            spool.end_row().map_err(|error| error.to_string())?;
+            _ if splitter.add(line)? => spool.fill_to(rows, splitter.untrimmed_fields(), positions, ending),
+            _ => Ok(()),
         }
-        Ok(())
+        .map_err(|error| error.to_string())
     }
 
     /// Stores the values as those of the split with this index, replacing those of an earlier attempt.

@@ -1,6 +1,7 @@
 //! The memory that an input takes once it is decoded, estimated before it is read.
 
-use crate::columnar::{BatchFile, VALUE_BYTES};
+use crate::Reader;
+use crate::columnar::{BatchFile, MemoryBudget, VALUE_BYTES};
 use crate::input::{Input, base_name};
 use crate::splits::FileSet;
 
@@ -22,6 +23,18 @@ pub fn estimate_input_bytes(source: &str) -> u64 {
         Err(_) => text_expansion(name).unwrap_or(1.0),
     };
     (files.bytes() as f64 * expansion) as u64
+}
+
+impl Reader<'_> {
+    /// Returns how many of `threads` threads can decode `files` at once within the memory budget, judging by the largest
+    /// file. Each thread may use the budget for its own row group or record batch.
+    pub fn max_decoding_threads(self, files: &FileSet, threads: usize) -> usize {
+        let max_threads =
+            MemoryBudget::of(self).zip(files.largest_file()).and_then(|(budget, (name, size))| {
+                budget.for_decoding().checked_div(BatchFile::open(name, size).ok()?.decoder_bytes().ok()?)
+            });
+        max_threads.map_or(threads, |max_threads| threads.min(max_threads as usize).max(1))
+    }
 }
 
 /// Returns the decoded bytes per byte of text, if each field or word becomes a value. Returns `None` for a binary file.

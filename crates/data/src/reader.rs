@@ -4,6 +4,7 @@
 use super::Pairing;
 use super::bag_of_words::TextSchema;
 use super::collective::Group;
+use super::columnar::MemoryBudget;
 use super::container::{is_columnar, is_workbook};
 use super::corpus::Corpus;
 use super::csv::numbers::DecimalEvidence;
@@ -211,8 +212,8 @@ impl<'a> Reader<'a> {
 
     /// Limits the memory for decoding. Wide Parquet files are then decoded through a scratch file.
     ///
-    /// Rejects an Arrow file with a record batch that needs more than half of `memory_budget` bytes, because a batch
-    /// can only be read whole.
+    /// Rejects a record batch of an Arrow file or a page of a Parquet file that needs more than half of `memory_budget`
+    /// bytes, because it can only be read whole.
     pub fn with_memory_budget(self, memory_budget: Option<u64>) -> Reader<'a> {
         Reader { memory_budget, ..self }
     }
@@ -364,7 +365,7 @@ impl<'a> Reader<'a> {
         self.schema.and_then(|schema| schema.encoding.as_deref())
     }
 
-    /// Returns the names of the training data. Only rank 0 has all of them.
+    /// Returns the names of the training data. During training, only rank 0 has all of them.
     pub(crate) fn training_names(self) -> Option<&'a Names> {
         self.training_data.map(|data| &data.names)
     }
@@ -577,6 +578,7 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     let warnings = table.into_warnings()?;
     if let Some(id_columns) = reader.id_columns {
         id_columns.reported.get_or_init(|| warnings.clone());
+        id_columns.budget.get_or_init(|| MemoryBudget::of(reader));
     }
     loaded.notes.understood.remarks.extend(warnings.into_messages());
     Ok(loaded)

@@ -115,7 +115,10 @@ pub(crate) fn read_batches(
     scratch: Option<&Scratch>,
     threads: usize,
 ) -> Result<(Batches, Notes)> {
-    let files = match reader.list_files(source) {
+    let files = reader.list_files(source);
+    let threads =
+        files.as_ref().filter(|_| threads > 1).map_or(1, |files| reader.max_decoding_threads(files, threads));
+    let files = match files {
         Some(files)
             if threads > 1
                 && is_worth_splitting([&files])

@@ -56,23 +56,32 @@ pub(crate) struct DecodedSize {
 }
 
 /// A limit on the memory for reading.
-#[derive(Clone)]
-pub(super) struct MemoryBudget {
+#[derive(Clone, Debug)]
+pub(crate) struct MemoryBudget {
     bytes: u64,
     /// The directory for data that exceeds the limit.
     pub(super) scratch: Scratch,
 }
 
 impl MemoryBudget {
-    pub(super) fn of(reader: Reader) -> Option<MemoryBudget> {
+    pub(crate) fn of(reader: Reader) -> Option<MemoryBudget> {
         let scratch = || reader.options.scratch().cloned().unwrap_or_else(|| Scratch::new(&scratch_dir()));
         reader.memory_budget.map(|bytes| MemoryBudget { bytes, scratch: scratch() })
     }
 
     /// Returns the bytes that a decoder may hold at once.
-    pub(super) fn for_decoding(&self) -> u64 {
+    pub(crate) fn for_decoding(&self) -> u64 {
         self.bytes / 2
     }
+}
+
+/// Returns the error for a `part` of the file `name` that takes `bytes` to decode. `advice` says how to write the file instead.
+pub(super) fn exceeds_budget(name: &str, part: &str, bytes: u64, advice: &str) -> Error {
+    Error::Usage(format!(
+        "{name}: {part} takes about {} MB, which is too much for --memory; raise that to {} MB, or write the file {advice}",
+        bytes.div_ceil(1_000_000),
+        bytes.div_ceil(500_000)
+    ))
 }
 
 /// An open file whose schema has been read.
@@ -155,9 +164,18 @@ impl<'a> BatchFile<'a> {
         })
     }
 
+    /// Estimates the memory that a thread needs to decode all columns.
+    pub(crate) fn decoder_bytes(&self) -> Result<u64> {
+        let pages = match &self.contents {
+            Contents::Parquet(file) => catch_panic(|| Ok(file.decoder_bytes(self.name)))?,
+            _ => 0,
+        };
+        Ok(pages.saturating_add(self.decoded_size()?.indivisible_bytes))
+    }
+
     /// Opens the file of `range`, and checks that every part that can only be read whole fits in half of a memory
     /// `budget`.
-    pub(super) fn open_within_budget(
+    pub(crate) fn open_within_budget(
         range: &FileRange<'a>,
         budget: Option<&MemoryBudget>,
     ) -> Result<BatchFile<'a>> {
@@ -184,12 +202,7 @@ impl<'a> BatchFile<'a> {
             }
             _ => ("a record batch", "as Parquet or with smaller batches"),
         };
-        Err(Error::Usage(format!(
-            "{}: {part} takes about {} MB, which is too much for --memory; raise that to {} MB, or write the file {advice}",
-            file.name,
-            bytes.div_ceil(1_000_000),
-            bytes.div_ceil(500_000)
-        )))
+        Err(exceeds_budget(file.name, part, bytes, advice))
     }
 
     /// Returns the ascending positions of the parts that can be read separately.

@@ -4,7 +4,9 @@ mod chunks;
 mod int96;
 mod spill;
 
-use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
+use super::file::{
+    Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, exceeds_budget, or_error, read_footer,
+};
 use super::polars;
 use super::warnings::FileChecks;
 use crate::decode_errors::decode_error;
@@ -30,6 +32,8 @@ const MIN_BATCH_ROWS: u64 = 64;
 const COLUMN_BYTES: usize = 2 << 10;
 /// Less metadata than this counts as part of the process's fixed overhead.
 const MIN_COUNTED_METADATA_BYTES: usize = 4 << 20;
+/// So does a column whose decoder takes less than this, as it does with the pages of most writers.
+const MIN_COUNTED_COLUMN_BYTES: u64 = 24 << 20;
 
 /// The footer of a Parquet file.
 pub(super) struct ParquetFile {
@@ -139,18 +143,57 @@ impl ParquetFile {
         let bytes = leaves.iter().map(|(_, chunk)| value_bytes(chunk)).fold(0, u64::saturating_add);
         let batch_rows = (BATCH_BYTES / (bytes / rows).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS) as usize;
         let group = RowGroup { file: self, name, index, rows, batch_rows, read_mode, shares_buffers: true };
-        match &self.budget {
-            Some(budget) if columns.len() > 1 && group.decoder_bytes(&leaves) > budget.for_decoding() => {
-                Ok(spill::decode_in_turns(group, leaves, budget))
-            }
-            _ => group.decode(&leaves),
-        }
+        let Some(budget) = &self.budget else { return group.decode(&leaves) };
+        let sets = group.column_sets(&leaves, budget)?;
+        if sets.len() > 1 { Ok(spill::decode_in_turns(group, sets, budget)) } else { group.decode(&leaves) }
+    }
+
+    /// Estimates the memory for decoding all columns of the first row group at once.
+    pub(super) fn decoder_bytes(&self, name: &str) -> u64 {
+        let chunks = self.metadata.metadata().row_groups().iter().take(1).flat_map(|group| group.columns());
+        total_decoder_bytes(name, chunks, ReadMode::AllRows)
     }
 }
 
+fn total_decoder_bytes<'a>(
+    name: &str,
+    chunks: impl Iterator<Item = &'a ColumnChunkMetaData>,
+    read_mode: ReadMode,
+) -> u64 {
+    chunks.map(|chunk| decoder_bytes(name, chunk, read_mode)).fold(0, u64::saturating_add)
+}
+
 impl RowGroup<'_> {
-    fn decoder_bytes(&self, leaves: &[Leaf]) -> u64 {
-        leaves.iter().map(|(_, chunk)| decoder_bytes(self.name, chunk, self.read_mode)).sum()
+    /// Divides `leaves` into sets of whole columns that can be decoded together within the `budget`.
+    fn column_sets<'a>(&self, leaves: &[Leaf<'a>], budget: &MemoryBudget) -> Result<Vec<Vec<Leaf<'a>>>> {
+        let bytes = |column: &[Leaf]| {
+            total_decoder_bytes(self.name, column.iter().map(|(_, chunk)| *chunk), self.read_mode)
+        };
+        let columns: Vec<_> =
+            leaves.chunk_by(|left, right| left.0 == right.0).map(|column| (column, bytes(column))).collect();
+        if let Some((column, bytes)) = columns.iter().max_by_key(|(_, bytes)| *bytes)
+            && *bytes > budget.for_decoding().max(MIN_COUNTED_COLUMN_BYTES)
+        {
+            let part = format!("a page of the column {:?}", self.file.schema.field(column[0].0).name());
+            let advice = "with smaller pages or row groups (in DuckDB, lower ROW_GROUP_SIZE)";
+            return Err(exceeds_budget(self.name, &part, *bytes, advice));
+        }
+        if columns.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add) <= budget.for_decoding() {
+            return Ok(vec![leaves.to_vec()]);
+        }
+        let (mut sets, mut total) = (Vec::<Vec<Leaf>>::new(), 0u64);
+        for (column, bytes) in columns {
+            total = total.saturating_add(bytes);
+            match sets.last_mut() {
+                // Smaller sets cost little time, and leave room for the estimate to be wrong.
+                Some(set) if total <= budget.for_decoding() / 2 => set.extend(column),
+                _ => {
+                    sets.push(column.to_vec());
+                    total = bytes;
+                }
+            }
+        }
+        Ok(sets)
     }
 
     /// Returns the batches of the columns that consist of these `leaves`.

@@ -14,6 +14,8 @@ use std::collections::{HashMap, HashSet};
 
 /// The maximum size of a vector. Each element takes memory for its name and weights, even if it is always 0.
 const MAX_VECTOR_SIZE: usize = 1 << 24;
+/// The reason for which a column of lists or vectors without values cannot be read.
+const NO_VECTORS: &str = "starts without values";
 
 /// The type of a column.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -94,6 +96,47 @@ impl Field {
         }
     }
 
+    /// Returns the fields of a column of lists or vectors of this `data_type`, given the `length` of its first value.
+    fn with_length(mut self, length: Option<usize>, format: Format, data_type: &DataType) -> Vec<Field> {
+        self.is_single_precision = is_single_precision(data_type);
+        let value_type = match length {
+            None => Type::Unsupported(NO_VECTORS.into()),
+            Some(0) => Type::Unsupported("starts with an empty list".into()),
+            Some(length) if length > MAX_VECTOR_SIZE => {
+                Type::Unsupported(format!("has {length} values per row (the maximum is {MAX_VECTOR_SIZE})"))
+            }
+            Some(length) if format == Format::Csv && !is_spark_vector(data_type) => {
+                let element = |index| Field {
+                    name: format!("{}[{index}]", self.name),
+                    value_type: Type::Number,
+                    kind: FieldKind::Element { index, length },
+                    ..self.clone()
+                };
+                return (0..length).map(element).collect();
+            }
+            Some(length) => Type::Vector(length),
+        };
+        vec![Field { value_type, ..self }]
+    }
+
+    /// Returns whether this is a column of lists or vectors whose length is not yet known.
+    pub(super) fn lacks_length(&self) -> bool {
+        matches!(&self.value_type, Type::Unsupported(reason) if reason == NO_VECTORS)
+    }
+
+    /// Returns the fields that replace this one, which has had no values, if the column at this `position` of a later `file`
+    /// has a list or a vector.
+    pub(super) fn with_length_in(
+        self,
+        (file, range): (&BatchFile, &FileRange),
+        position: usize,
+        format: Format,
+    ) -> Result<Vec<Field>> {
+        let data_type = file.schema().field(position).data_type();
+        let length = if has_vectors(data_type) { first_length(file, range, position)? } else { None };
+        Ok(if length.is_some() { self.with_length(length, format, data_type) } else { vec![self] })
+    }
+
     /// Describes the values of the column, for a message.
     pub(super) fn describe_contents(&self) -> String {
         match (&self.value_type, self.kind) {
@@ -110,7 +153,7 @@ impl Field {
         let data_type = stored.data_type();
         match (&self.value_type, self.kind, column_type(stored, legacy_rules)) {
             (_, FieldKind::Element { .. }, _) => is_list(data_type),
-            (Type::Vector(_), ..) => is_list(data_type) || is_spark_vector(data_type),
+            (Type::Vector(_), ..) => has_vectors(data_type),
             (Type::Unknown, _, Some(_)) | (_, _, Some(Type::Unknown)) => true,
             (expected, _, actual) => actual.as_ref() == Some(expected),
         }
@@ -169,6 +212,10 @@ fn is_list(data_type: &DataType) -> bool {
         }
         _ => false,
     }
+}
+
+fn has_vectors(data_type: &DataType) -> bool {
+    is_list(data_type) || is_spark_vector(data_type)
 }
 
 fn is_spark_vector(data_type: &DataType) -> bool {
@@ -245,7 +292,7 @@ fn training_list_lengths(reader: Reader<'_>) -> HashMap<&str, usize> {
 pub(super) fn types_with_values(
     file: &BatchFile,
     range: &FileRange,
-    columns: &HashSet<&Key>,
+    columns: &HashSet<Key>,
 ) -> HashMap<Key, Type> {
     let (keys, positions): (Vec<Key>, Vec<usize>) =
         keys(file.schema()).into_iter().filter(|(key, _)| columns.contains(key)).unzip();
@@ -273,7 +320,6 @@ pub(super) fn describe(
     let directories = directory_keys(range.name, source, reader).into_iter().filter(|_| !is_legacy);
     let (stored_keys, directories): (Vec<_>, Vec<_>) = directories.partition(|key| names.contains(key));
     names.extend(directories.iter().cloned());
-    let has_vectors = |data_type: &DataType| is_list(data_type) || is_spark_vector(data_type);
     let format =
         choose_format(&names, schema.fields().iter().any(|field| has_vectors(field.data_type())), reader);
     let new_field = |key: Key, value_type, kind| {
@@ -329,26 +375,10 @@ pub(super) fn describe(
             if let Some((length, expected)) = length.zip(training_length) {
                 field.check_length(range.name, length, expected)?;
             }
-            match length {
-                None | Some(0) => field.value_type = Type::Unsupported("starts without values".into()),
-                Some(length) if length > MAX_VECTOR_SIZE => {
-                    field.value_type = Type::Unsupported(format!(
-                        "has {length} values per row (the maximum is {MAX_VECTOR_SIZE})"
-                    ));
-                }
-                Some(length) if format == Format::Csv && !is_spark_vector(data_type) => {
-                    fields.extend((0..length).map(|index| Field {
-                        name: format!("{}[{index}]", field.name),
-                        value_type: Type::Number,
-                        kind: FieldKind::Element { index, length },
-                        ..field.clone()
-                    }));
-                    continue;
-                }
-                Some(length) => field.value_type = Type::Vector(length),
-            }
+            fields.extend(field.with_length(length, format, data_type));
+        } else {
+            fields.push(field);
         }
-        fields.push(field);
     }
     fields
         .extend(directories.into_iter().map(|key| new_field((key, 0), Type::Unknown, FieldKind::Directory)));

@@ -129,7 +129,7 @@ impl<'a> Table<'a> {
                     }
                 };
                 let is_final = reader.legacy_rules || reader.is_in_memory;
-                Ok(if is_final { ControlFlow::Break(()) } else { search.add_types(&file, range) })
+                if is_final { Ok(ControlFlow::Break(())) } else { search.add_types(&file, range) }
             })
         };
         let found = match find_columns(true)? {
@@ -358,38 +358,54 @@ impl<'a> Table<'a> {
 }
 
 /// The search for the columns' types. A scalar column gets the type that it has in the first file that starts with
-/// values in it. For a column without values, pandas and other writers can only guess the type.
+/// values in it. For a column without values, pandas and other writers can only guess the type. Lists and vectors get their length from the first file that has any.
 #[derive(Serialize, Deserialize)]
 struct ColumnSearch {
     first_file: String,
     format: Format,
     fields: Vec<Field>,
-    /// The positions of the fields that have had no values so far.
-    untyped: Vec<usize>,
+    /// The scalar columns that have had no values so far.
+    untyped: HashSet<Key>,
     searched_files: usize,
 }
 
 impl ColumnSearch {
     fn new(first_file: &str, format: Format, fields: Vec<Field>) -> ColumnSearch {
         let is_used =
-            |field: &Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
-        let untyped = (0..fields.len()).filter(|position| is_used(&fields[*position])).collect();
+            |field: &&Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
+        let untyped = fields.iter().filter(is_used).map(|field| field.key.clone()).collect();
         ColumnSearch { first_file: first_file.into(), format, fields, untyped, searched_files: 0 }
     }
 
     /// Searches the next `file`, and breaks if it is the last one to search.
-    fn add_types(&mut self, file: &BatchFile, range: &FileRange) -> ControlFlow<()> {
-        let keys = self.untyped.iter().filter_map(|position| Some(&self.fields.get(*position)?.key));
-        let mut types = schema::types_with_values(file, range, &keys.collect());
-        self.untyped.retain(|position| {
-            let Some(field) = self.fields.get_mut(*position) else { return false };
-            let Some(value_type) = types.remove(&field.key) else { return true };
-            field.value_type = value_type;
-            false
-        });
+    fn add_types(&mut self, file: &BatchFile, range: &FileRange) -> Result<ControlFlow<()>> {
+        let mut types = schema::types_with_values(file, range, &self.untyped);
+        let positions: HashMap<Key, usize> = schema::keys(file.schema()).into_iter().collect();
+        for mut field in std::mem::take(&mut self.fields) {
+            if let Some(value_type) = types.remove(&field.key) {
+                self.untyped.remove(&field.key);
+                field.value_type = value_type;
+            }
+            // PyArrow gives a column of only nulls a scalar type.
+            let may_be_list = self.format == Format::Csv && self.untyped.contains(&field.key);
+            match positions
+                .get(&field.key)
+                .filter(|_| self.searched_files > 0 && (field.lacks_length() || may_be_list))
+            {
+                Some(position) => {
+                    self.fields.extend(field.with_length_in((file, range), *position, self.format)?)
+                }
+                None => self.fields.push(field),
+            }
+        }
+        for field in self.fields.iter().filter(|field| field.kind != FieldKind::Column || !field.is_scalar())
+        {
+            self.untyped.remove(&field.key);
+        }
         self.searched_files += 1;
-        let is_done = self.untyped.is_empty() || self.searched_files >= MAX_FILES_FOR_TYPES;
-        if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        let has_all_types = self.untyped.is_empty() && !self.fields.iter().any(Field::lacks_length);
+        let is_done = has_all_types || self.searched_files >= MAX_FILES_FOR_TYPES;
+        Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 }
 

@@ -446,6 +446,54 @@ fn large_arrow_batch_in_any_part_is_rejected_under_a_memory_budget() {
 }
 
 #[test]
+fn large_parquet_pages_count_toward_the_memory_budget() {
+    let (directory, text) = (TestDir::new(), "x".repeat(14_000));
+    let columns =
+        [("note", texts(&[text.as_str(); 1000])), ("x", integers(&[1; 1000])), ("y", integers(&[1; 1000]))];
+    let batch = RecordBatch::try_from_iter(columns).unwrap();
+    for (name, page_bytes) in [("small", 1 << 20), ("large", 100 << 20)] {
+        let properties = WriterProperties::builder().set_dictionary_enabled(false).set_write_batch_size(10);
+        let properties = properties.set_data_page_size_limit(page_bytes).build();
+        let mut writer = ArrowWriter::try_new(Vec::new(), batch.schema(), Some(properties)).unwrap();
+        writer.write(&batch).unwrap();
+        directory.write(name, &writer.into_inner().unwrap());
+    }
+    let as_feature = ReadOptions { categorical: vec!["note".into()], ..one_block() };
+    let as_id = ReadOptions { ignore: vec!["note".into()], ..one_block() };
+    for (name, megabytes, threads) in [("small", 30, Some(4)), ("large", 30, None), ("large", 120, Some(2))] {
+        let (source, budget) = (directory.path(name), Some(megabytes * 1_000_000));
+        let ids = crate::IdColumns::new(&["note".into()], None).unwrap();
+        Reader::new(&as_id).with_memory_budget(budget).with_id_columns(Some(&ids)).read(&source).unwrap();
+        let reader = Reader::new(&as_feature).with_memory_budget(budget);
+        for outcome in [reader.read(&source).map(drop), ids.finish(&source, 1000, &[]).map(drop)] {
+            let expected = "a page of the column \"note\" takes about 29 MB";
+            assert_eq!(
+                outcome.err().map(|error| error.to_string().contains(expected)),
+                threads.is_none().then_some(true)
+            );
+        }
+        assert_eq!(
+            reader.max_decoding_threads(&reader.list_files(&source).unwrap(), 8),
+            threads.unwrap_or(1)
+        );
+    }
+}
+
+#[test]
+fn lists_get_their_length_from_the_first_part_that_has_any() {
+    let (directory, options) = (TestDir::new(), ReadOptions { missing: Missing::Drop, ..dense() });
+    for first_type in [lists(&[]).data_type(), &arrow_schema::DataType::Null] {
+        let nulls = arrow_array::new_null_array(first_type, 1);
+        for (name, x) in [("a", nulls.clone()), ("b", nulls), ("c", lists(&[&[2.0, 3.0]]))] {
+            write_part(&directory, name, vec![("x", x), ("z", integers(&[4])), ("y", integers(&[1]))]);
+        }
+        let (data, _) = read_with_notes(&directory.path(""), &options, None).unwrap();
+        assert_eq!(data.names.columns, ["x[0]", "x[1]", "z"]);
+        assert_eq!(values(&data), [2.0, 3.0, 4.0]);
+    }
+}
+
+#[test]
 fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     const ROWS: i64 = 3000;
     let words = |period: i64| (0..ROWS).map(move |row| Some(format!("a rather long word {}", row % period)));

@@ -1,6 +1,6 @@
 //! The bytes of a row group's selected column chunks, fetched ahead of the decoder and checked page by page.
 
-use crate::columnar::file::{ReadMode, read_more};
+use crate::columnar::file::{ReadMode, read_more, read_range};
 use crate::decode_errors::decode_error;
 use crate::location::is_remote;
 use crate::storage;
@@ -30,6 +30,8 @@ const MIN_PAGE_LIMIT: i64 = 1 << 22;
 
 /// The size at which common writers end a page or stop extending a dictionary.
 const TYPICAL_PAGE_BYTES: u64 = 1 << 20;
+/// The size of a decoded chunk up to which its pages are assumed to be typical.
+const MAX_UNEXAMINED_CHUNK_BYTES: u64 = 4 << 20;
 /// The memory that the decoder of a column takes however few values it has, and what Zstandard adds to that.
 const DECODER_STATE_BYTES: u64 = 8 << 10;
 const ZSTD_CONTEXT_BYTES: u64 = 96 << 10;
@@ -41,12 +43,27 @@ fn read_bytes(name: &str, read_mode: ReadMode) -> u64 {
 /// Estimates the memory for decoding a `chunk` of the file `name`: its read buffer, its dictionary, a page and the
 /// state of the decoder.
 pub(super) fn decoder_bytes(name: &str, chunk: &ColumnChunkMetaData, read_mode: ReadMode) -> u64 {
-    let buffer = chunk.byte_range().1.min(read_bytes(name, read_mode).max(TYPICAL_PAGE_BYTES));
+    let ((start, stored), uncompressed) = (chunk.byte_range(), chunk.uncompressed_size().max(0) as u64);
+    // The footer does not give the size of the pages, and DuckDB fills them up to 100 MB.
+    let mut first_pages = vec![start, chunk.data_page_offset() as u64];
+    first_pages.dedup(); // The chunk starts with its dictionary, if it has one.
+    first_pages.retain(|_| uncompressed > MAX_UNEXAMINED_CHUNK_BYTES);
+    let (mut stored_page, mut decoded) = (0, 0);
+    for page in first_pages.into_iter().filter_map(|start| page_sizes(name, start)) {
+        stored_page = stored_page.max(page.stored_bytes.max(0) as u64);
+        decoded += page.uncompressed_bytes.max(0) as u64;
+    }
+    let buffer = stored.min(read_bytes(name, read_mode).max(TYPICAL_PAGE_BYTES).max(stored_page));
     let state = match chunk.compression() {
         Compression::ZSTD(_) => DECODER_STATE_BYTES + ZSTD_CONTEXT_BYTES,
         _ => DECODER_STATE_BYTES,
     };
-    state + buffer + (chunk.uncompressed_size() as u64).min(2 * TYPICAL_PAGE_BYTES)
+    (state + uncompressed.min(decoded.max(2 * TYPICAL_PAGE_BYTES))).saturating_add(buffer)
+}
+
+/// Returns the sizes of the page at `start`. Decoding reports any error in reading its header.
+fn page_sizes(name: &str, start: u64) -> Option<PageSizes> {
+    Some(PageSizes::parse(&read_range(name, start..start.checked_add(PAGE_SIZES_BYTES)?).ok()?))
 }
 
 /// The source from which the Parquet decoder reads one row group.
@@ -209,6 +226,7 @@ impl State {
 struct PageSizes {
     is_dictionary: bool,
     uncompressed_bytes: i64,
+    stored_bytes: i64,
     checksum: Option<u32>,
     values: i64,
 }
@@ -227,7 +245,7 @@ impl PageSizes {
             let zigzag = digits.iter().rev().fold(0u64, |value, byte| value << 7 | u64::from(byte & 0x7f));
             Some(i64::from(((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64)) as i32))
         };
-        let [page_type, uncompressed_bytes, _, checksum] = [(); 4].map(|()| integer(&mut bytes));
+        let [page_type, uncompressed_bytes, stored_bytes, checksum] = [(); 4].map(|()| integer(&mut bytes));
         let values = bytes
             .split_first()
             .filter(|(field, _)| **field & 0x0f == STRUCT)
@@ -235,6 +253,7 @@ impl PageSizes {
         PageSizes {
             is_dictionary: page_type == Some(DICTIONARY_PAGE),
             uncompressed_bytes: uncompressed_bytes.unwrap_or(0),
+            stored_bytes: stored_bytes.unwrap_or(0),
             checksum: checksum.map(|checksum| checksum as u32),
             values: values.unwrap_or(0),
         }

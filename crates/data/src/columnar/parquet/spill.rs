@@ -26,7 +26,7 @@ struct SpilledColumns {
 /// Returns the same values as [`RowGroup::decode`].
 pub(super) fn decode_in_turns<'a>(
     group: RowGroup<'a>,
-    leaves: Vec<Leaf<'a>>,
+    column_sets: Vec<Vec<Leaf<'a>>>,
     budget: &'a MemoryBudget,
 ) -> Batches<'a> {
     let group = RowGroup { shares_buffers: false, ..group };
@@ -35,44 +35,26 @@ pub(super) fn decode_in_turns<'a>(
     // The last range is open, so that the decoder detects surplus rows.
     let ranges =
         [0..first, first..usize::MAX].into_iter().filter(move |range| range.start < range.end.min(count));
-    Box::new(ranges.flat_map(move |range| or_error(decode_range(group, &leaves, range, budget))))
+    Box::new(ranges.flat_map(move |range| or_error(decode_range(group, &column_sets, range, budget))))
 }
 
 /// Returns the batches whose indices are in `range`.
 fn decode_range(
     group: RowGroup,
-    leaves: &[Leaf],
+    column_sets: &[Vec<Leaf>],
     range: Range<usize>,
     budget: &MemoryBudget,
 ) -> Result<Batches<'static>> {
     let file = budget.scratch.unaligned_file("columns")?;
     let mut batches: Vec<Vec<SpilledColumns>> = Vec::new();
-    // Smaller sets cost little time, and leave room for the estimate to be wrong.
-    for set in column_sets(group, leaves, budget.for_decoding() / 2) {
-        for (index, batch) in group.decode(&set)?.take(range.end).enumerate() {
+    for set in column_sets {
+        for (index, batch) in group.decode(set)?.take(range.end).enumerate() {
             let (batch, Some(index)) = (batch?, index.checked_sub(range.start)) else { continue };
             batches.resize_with(batches.len().max(index + 1), Vec::new);
             batches[index].push(write(&file, &batch)?);
         }
     }
     Ok(Box::new(batches.into_iter().map(move |parts| read(&file, &parts))))
-}
-
-/// Divides `leaves` into sets of whole columns whose decoders take at most `max_bytes`, unless a single column needs more.
-fn column_sets<'a>(group: RowGroup, leaves: &[Leaf<'a>], max_bytes: u64) -> Vec<Vec<Leaf<'a>>> {
-    let (mut sets, mut total) = (Vec::<Vec<Leaf>>::new(), 0);
-    for column in leaves.chunk_by(|left, right| left.0 == right.0) {
-        let bytes = group.decoder_bytes(column);
-        total += bytes;
-        match sets.last_mut() {
-            Some(set) if total <= max_bytes => set.extend(column),
-            _ => {
-                sets.push(column.to_vec());
-                total = bytes;
-            }
-        }
-    }
-    sets
 }
 
 fn write(file: &ScratchFile, batch: &RecordBatch) -> Result<SpilledColumns> {
