@@ -106,6 +106,20 @@ fn ranks_give_the_output_of_one_process() {
 }
 
 #[test]
+fn altered_ids_are_counted_over_all_ranks_and_threads() {
+    let dir = TestDir::new();
+    let user = |index: usize| format!("{}{index}", if index % 1500 == 1499 { "=u" } else { "u" });
+    let rows = (0..6000).map(|index| format!("{},i{},{}\n", user(index), index % 7, 1 + index % 5));
+    dir.write("train.csv", "user,item,rating\n".to_string() + &rows.collect::<String>());
+    dir.run_line("train mf --train train.csv --epochs 1 --out mf").assert_exit(0);
+    let line = "recommend mf --all --n 3 --workers 2";
+    for output in [dir.run_line(line).assert_exit(0), run(&[(&dir, line); 3])] {
+        assert_contains(&output.err, "IDs such as \"=u1499\" were changed in 12 cells");
+        assert_eq!(output.out.lines().filter(|line| line.starts_with("'=u")).count(), 12);
+    }
+}
+
+#[test]
 fn hosts_may_hold_different_parts() {
     let hosts = [host(), host(), host()];
     let parts = [table(0..20_000), table(20_000..21_000), table(21_000..30_000)];

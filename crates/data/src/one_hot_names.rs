@@ -1,8 +1,8 @@
 //! Compact storage for the names of one-hot features, of which a table may have millions.
 //!
 //! [`Names`] stores two strings per feature, which takes about eight times as much memory as the values
-//! themselves. The loader of a training run therefore leaves these features out of `Names` and keeps their
-//! values contiguously in the [`Schema`]. This is the *compact* form. [`OneHotNames`] gives access to the
+//! themselves. The loaders of a training run and of a predictor therefore leave these features out of `Names` and keep
+//! their values contiguously in the [`Schema`]. This is the *compact* form. [`OneHotNames`] gives access to the
 //! names in either form.
 
 mod json;
@@ -35,6 +35,11 @@ impl<'a> OneHotNames<'a> {
     /// Returns whether the names lack one-hot features, which [`OneHotNames::expand`] would have to create.
     pub fn is_compact(self) -> bool {
         self.compact.is_some()
+    }
+
+    /// Returns the number of features that have a name.
+    pub(crate) fn named_features(self) -> usize {
+        self.names.columns.len() + self.compact.map_or(0, Entries::len)
     }
 
     /// Calls `visit` with the categorical column, the value and the index of each one-hot feature.
@@ -261,6 +266,34 @@ mod tests {
                 OneHotNames::new(&data.names, Some(schema)).write_json(schema, &mut written).unwrap();
                 assert!(written == expected.as_ref().unwrap().as_bytes());
             }
+            for (is_compact, LoadedData { data, schema, .. }) in [(false, complete), (true, compact)] {
+                let parsed = Names::parse_with_schema(expected.as_ref().unwrap().as_bytes(), is_compact);
+                assert!(parsed.unwrap() == (data.names, schema));
+            }
+        }
+    }
+
+    #[test]
+    fn stored_names_stay_complete_if_the_compact_form_would_change_their_meaning() {
+        let schema = r#", "schema": {"header": true}"#;
+        let cases = [
+            (r#"["a", 1], ["b", 2]"#, schema, true),
+            (r#"["a", 1], ["b", 2]"#, "", false),
+            (r#"["a", 1], ["none", 2]"#, schema, false),
+            (r#"["a", 0], ["b", 1]"#, schema, false),
+            (r#"["a", 2], ["b", 1]"#, schema, false),
+            (r#"["a", 2], ["b", 2]"#, schema, false),
+            (r#"["a", 2], ["b", 3]"#, schema, false),
+        ];
+        for (values, schema, is_compact) in cases {
+            let categories = format!(r#"[{{"column": "c", "words": [{values}]}}]"#);
+            let json = format!(
+                r#"{{"rows": [], "columns": ["x", "c=a", "c=b"], "classes": [], "categories": {categories}{schema}}}"#
+            );
+            let (names, schema) = Names::parse_with_schema(json.as_bytes(), true).unwrap();
+            let names = OneHotNames::new(&names, Some(&schema));
+            assert_eq!(names.is_compact(), is_compact, "{json}");
+            assert_eq!(*names.expand(None), serde_json::from_str(&json).unwrap());
         }
     }
 

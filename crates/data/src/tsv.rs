@@ -20,6 +20,11 @@ pub fn tsv_cell(text: &str) -> Cow<'_, str> {
 
 /// Works like [`tsv_cell`] for a table with this `separator`.
 pub fn table_cell(text: &str, separator: u8) -> Cow<'_, str> {
+    // Most IDs are printable ASCII text that starts with a letter or a digit.
+    let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != separator);
+    if text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_plain) {
+        return Cow::Borrowed(text);
+    }
     let needs_quotes = |c: char| matches!(c, '"' | '\t' | '\n' | '\r') || c == char::from(separator);
     let mut cell = Cow::Borrowed(text);
     if cell.contains(is_unprintable) {

@@ -20,7 +20,7 @@ const MAX_USERS_PER_BATCH: usize = 1024;
 const MAX_LISTED_ITEMS: usize = 1 << 20;
 
 /// An item and its score, ordered by score. On a tie, the lower item index compares greater.
-#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ScoredItem {
     /// The item's index.
     pub item: u32,

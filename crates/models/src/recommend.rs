@@ -16,7 +16,7 @@ pub use history::{
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-pub use streamed::StreamedRecommender;
+pub use streamed::{ListEncoder, ListSink, StreamedRecommender};
 
 /// The indices of the tables of `mf` and `implicit`.
 const USERS: usize = 0;

@@ -11,6 +11,7 @@ use dunlin_store::Store;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -147,19 +148,42 @@ pub(crate) struct TextWriter<'a> {
     out: BufWriter<&'a mut dyn Write>,
     /// The start of error messages.
     context: &'a str,
-    altered_ids: AlteredIds,
+    pub(crate) altered_ids: AlteredIds,
 }
 
 /// The cells whose IDs a join with the input would not find.
-#[derive(Default)]
-struct AlteredIds {
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct AlteredIds {
     count: usize,
-    first: Option<String>,
+    /// The first of these IDs, and the position of its list.
+    first: Option<(usize, String)>,
 }
 
 impl AlteredIds {
+    /// Appends `id` and a `separator` to a `line`, and counts the cell if it is altered. IDs with the same `position` must be
+    /// pushed in order.
+    pub(crate) fn push_id(&mut self, id: &str, position: usize, separator: u8, line: &mut Vec<u8>) {
+        let cell = table_cell(id, separator);
+        if matches!(cell, Cow::Owned(_)) && is_altered_in_table(id) {
+            self.count += 1;
+            self.first.get_or_insert_with(|| (position, id.into()));
+        }
+        line.extend_from_slice(cell.as_bytes());
+        line.push(separator);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Adds the cells of other positions.
+    pub(crate) fn merge(&mut self, other: AlteredIds) {
+        self.count += other.count;
+        self.first = self.first.take().into_iter().chain(other.first).min();
+    }
+
     fn warning(self) -> Option<String> {
-        let (first, cells) = (self.first?, plural(self.count, "cell"));
+        let ((_, first), cells) = (self.first?, plural(self.count, "cell"));
         Some(format!(
             "IDs such as {first:?} were changed in {cells}, so that spreadsheets show them as text; --json and --output \
              NAME.parquet keep them as they are"
@@ -170,13 +194,7 @@ impl AlteredIds {
 impl TextWriter<'_> {
     /// Appends `id` and a separator to a `line`.
     pub(crate) fn push_id(&mut self, id: &str, line: &mut Vec<u8>) {
-        let cell = table_cell(id, self.separator);
-        if matches!(cell, Cow::Owned(_)) && is_altered_in_table(id) {
-            self.altered_ids.count += 1;
-            self.altered_ids.first.get_or_insert_with(|| id.into());
-        }
-        line.extend_from_slice(cell.as_bytes());
-        line.push(self.separator);
+        self.altered_ids.push_id(id, 0, self.separator, line);
     }
 
     /// Returns whether the file is CSV, which has a header and the same columns as Parquet.

@@ -3,14 +3,17 @@
 mod parquet_file;
 
 use crate::output::{Output, TextWriter};
-use dunlin::Result;
 use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::distributed::Group;
 use dunlin::data::{Batches, IdRows, IdType, Notes, push_f32, table_cell};
 use dunlin::evaluation::predicted_class;
-use dunlin::model::{EncodedRows, Predictor};
+use dunlin::model::{Predictor, RowEncoder};
+use dunlin::{Error, Result};
 use serde_json::json;
 use std::path::Path;
+
+/// The size of the length that precedes an encoded line if it gets IDs.
+const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// The contents of each line of predictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,11 +143,20 @@ impl<'a> PredictionFormatter<'a> {
             }
             line.push(b'\n');
         };
+        // Rank 0 inserts the IDs, so it must find the start of each line. A quoted label can contain a line break.
+        let encode_with_length = |row: usize, values: &[f32], bytes: &mut Vec<u8>| {
+            bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+            let start = bytes.len();
+            encode(row, values, bytes);
+            let length = (bytes.len() - start) as u32;
+            bytes[start - LENGTH_BYTES..start].copy_from_slice(&length.to_le_bytes());
+        };
+        let encode: RowEncoder =
+            if group.broadcast(0, Some(ids.is_some()))? { &encode_with_length } else { &encode };
         let mut needs_header =
             format == PredictionFormat::Table || is_csv && format != PredictionFormat::Json;
         let mut text = Vec::new();
-        self.predictor.predict(&data, group, &encode, &mut |rows| {
-            text.clear();
+        self.predictor.predict(&data, group, encode, &mut |rows| {
             if std::mem::take(&mut needs_header) {
                 let id_names = ids.as_ref().map_or(&[][..], |ids| &ids.names);
                 let names = self
@@ -153,10 +165,9 @@ impl<'a> PredictionFormatter<'a> {
                     .map(|name| distinct_name(name, id_names));
                 out.write_header(&Vec::from_iter(id_names.iter().cloned().chain(names)))?;
             }
-            match &mut ids {
-                Some(ids) => push_with_ids(&rows, ids, (format, out), &mut text)?,
-                None => text.extend_from_slice(&rows.bytes),
-            }
+            let Some(ids) = &mut ids else { return out.write(&rows.bytes) };
+            text.clear();
+            push_with_ids(&rows.bytes, ids, (format, out), &mut text)?;
             out.write(&text)
         })
     }
@@ -258,15 +269,18 @@ fn best_class(values: &[f32]) -> (usize, f32) {
     }
 }
 
-/// Appends `rows` with their IDs, which become the first cells of a line or the key `ids` of a JSON object.
+/// Appends the encoded `lines` with their IDs, which become the first cells of a line or the key `ids` of a JSON object.
 fn push_with_ids(
-    rows: &EncodedRows,
+    mut lines: &[u8],
     ids: &mut IdRows,
     (format, out): (PredictionFormat, &mut TextWriter),
     text: &mut Vec<u8>,
 ) -> Result<()> {
-    let (names, types, mut start) = (ids.names.clone(), ids.types.clone(), 0);
-    for end in &rows.ends {
+    let (names, types) = (ids.names.clone(), ids.types.clone());
+    while let Some((length, rest)) = lines.split_first_chunk() {
+        let (line, rest) = rest
+            .split_at_checked(u32::from_le_bytes(*length) as usize)
+            .ok_or_else(|| Error::Damaged("a rank sent an incomplete line of predictions".into()))?;
         if format == PredictionFormat::Json {
             let mut object = serde_json::Map::new();
             ids.next_row(&mut |column, value| {
@@ -276,12 +290,12 @@ fn push_with_ids(
                 object.insert(names[column].clone(), integer.map_or_else(|| value.into(), Into::into));
             })?;
             text.extend(format!("{{\"ids\":{},", serde_json::Value::Object(object)).bytes());
-            start += 1; // The opening brace.
+            text.extend_from_slice(line.strip_prefix(b"{").unwrap_or(line));
         } else {
             ids.next_row(&mut |_, value| out.push_id(value.unwrap_or_default(), text))?;
+            text.extend_from_slice(line);
         }
-        text.extend_from_slice(&rows.bytes[start..*end]);
-        start = *end;
+        lines = rest;
     }
     Ok(())
 }

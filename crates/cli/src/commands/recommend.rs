@@ -91,14 +91,14 @@ impl Recommend {
                 Queries::Items(std::slice::from_ref(item)),
                 destination,
                 group,
-                |emit| emit((0, recommender.similar_items(index, self.n)?)),
+                |sink| recommender.similar_items(index, self.n, sink),
             )
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) =
                 self.read_new_users(saved_model, file, group)?.into_iter().unzip();
             let excluded = self.seen.read_for_new_users(&self.run, &predictor, group, &names, &ratings)?;
-            recommendations::write(saved_model, Queries::Users(&names), destination, group, |emit| {
-                recommender.recommend_for_new_users(&ratings, &excluded, self.n, group, emit)
+            recommendations::write(saved_model, Queries::Users(&names), destination, group, |sink| {
+                recommender.recommend_for_new_users(&ratings, &excluded, self.n, group, sink)
             })
         } else if self.all {
             let seen = self.seen.read_all(&self.run, &predictor, group, true)?;
@@ -107,13 +107,13 @@ impl Recommend {
                 Queries::Users(&saved_model.names.rows),
                 destination,
                 group,
-                |emit| recommender.recommend_for_all_users(self.n, &seen, group, emit),
+                |sink| recommender.recommend_for_all_users(self.n, &seen, group, sink),
             )
         } else {
             let (names, users) = self.requested_users(saved_model, group)?;
             let seen = self.seen.read_all(&self.run, &predictor, group, false)?;
-            recommendations::write(saved_model, Queries::Users(&names), destination, group, |emit| {
-                recommender.recommend_for_users(&users, self.n, &seen, group, emit)
+            recommendations::write(saved_model, Queries::Users(&names), destination, group, |sink| {
+                recommender.recommend_for_users(&users, self.n, &seen, group, sink)
             })
         }?;
         warning.iter().for_each(|warning| log_line(&format!("dunlin: warning: {warning}")));

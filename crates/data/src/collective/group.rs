@@ -236,7 +236,10 @@ impl<'a> Group<'a> {
     }
 
     /// Combines the values of all ranks in rank order, along a binary tree. Returns the result on rank 0.
-    pub(crate) fn reduce<T: Serialize + DeserializeOwned>(
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn reduce<T: Serialize + DeserializeOwned>(
         self,
         mut value: T,
         merge: impl Fn(&mut T, T),

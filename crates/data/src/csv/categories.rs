@@ -204,18 +204,23 @@ pub(super) fn resolve(
         local.push(dictionary.into_entries());
     }
     let mut values = Entries::default();
-    let features = splits.unify(local, Dictionary::new(columns), |lists| {
-        let all = Entries::concat(lists, columns)?;
+    let resolve_on_rank_0 = |lists| {
         if !reader.is_training() {
-            return look_up(all, plan, reader);
+            return Ok(look_up(lists, plan, reader)?.concat());
         }
+        let all = Entries::concat(lists, columns)?;
         let features = plan.first_one_hot()..plan.first_one_hot() + all.len();
         if features.end > MAX_FEATURES {
             return Err(Error::Data(format!("{source}: {}", too_many_values())));
         }
         values = all;
         Ok(features.map(|feature| feature as u32).collect())
-    })?;
+    };
+    // Every rank that applies a saved model has its names.
+    let features = match reader.reads_batches && !reader.is_training() {
+        true => look_up(local, plan, reader)?,
+        false => splits.unify(local, Dictionary::new(columns), resolve_on_rank_0)?,
+    };
     let position =
         |column| plan.roles.iter().position(|role| *role == Role::Categorical(column)).unwrap_or(0);
     let positions: Vec<usize> = (0..columns).map(position).collect();
@@ -232,14 +237,21 @@ pub(super) fn resolve(
     Ok(ResolvedCategories { width, features, unseen, values })
 }
 
-/// Returns the feature of each of the distinct `values` in the training data, or [`UNKNOWN`].
-fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
-    let (columns, mut features) = (plan.names.categories.len(), vec![UNKNOWN; values.len()]);
-    let mut dictionary = Dictionary::new(columns);
-    dictionary.insert_all(values)?;
+/// Returns the feature that each value of the `lists` has in the training data, or [`UNKNOWN`].
+fn look_up(lists: Vec<Entries>, plan: &Plan, reader: Reader) -> Result<Vec<Vec<u32>>> {
+    let mut distinct = Dictionary::new(plan.names.categories.len());
+    let mut ids = lists.into_iter().map(|list| distinct.insert_all(list)).collect::<Result<Vec<_>>>()?;
+    let features = training_features(&distinct, plan, reader);
+    ids.iter_mut().flatten().for_each(|id| *id = features[*id as usize]);
+    Ok(ids)
+}
+
+/// Returns the feature of each entry of `dictionary` in the training data, or [`UNKNOWN`].
+fn training_features(dictionary: &Dictionary, plan: &Plan, reader: Reader) -> Vec<u32> {
+    let (columns, mut features) = (plan.names.categories.len(), vec![UNKNOWN; dictionary.len()]);
     let Some(training_names) = reader.training_names().map(|names| OneHotNames::new(names, reader.schema))
     else {
-        return Ok(features);
+        return features;
     };
     let lookup = dictionary.filtered_lookup();
     training_names.for_each(|column, value, feature| {
@@ -271,5 +283,5 @@ fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
             *feature = variants[column].find(value).unwrap_or(UNKNOWN);
         }
     }
-    Ok(features)
+    features
 }

@@ -3,9 +3,9 @@
 
 use super::columns::Plan;
 use super::vocabulary::{canonical, is_boolean, normalize};
-use crate::Reader;
 use crate::spellings::is_in_scientific_notation;
 use crate::timestamp::Notation;
+use crate::{OneHotNames, Reader};
 use dunlin_text::is_missing_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,7 +33,8 @@ pub(super) fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
     let count = match (reader.training_data, reader.keeps_names_compact) {
         // The training data has a name for every feature except the hashed ones.
         (Some(training_data), false) => {
-            training_data.shape.columns.saturating_sub(training_data.names.columns.len())
+            let names = OneHotNames::new(&training_data.names, reader.schema);
+            training_data.shape.columns.saturating_sub(names.named_features())
         }
         _ => 1 << reader.options.hash_bits()?,
     };

@@ -8,6 +8,7 @@ mod report;
 
 pub use ranks::{check_same, check_same_data};
 
+use super::saved::NameForm;
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
 use crate::data::distributed::Group;
@@ -65,17 +66,30 @@ impl Limits {
 /// A function that appends the encoding of a row's predicted values to a buffer, given the index of the row.
 pub type RowEncoder<'a> = &'a (dyn Fn(usize, &[f32], &mut Vec<u8>) + Sync);
 
-/// The encoded predictions for consecutive rows.
+/// The encoded predictions or recommendations for consecutive rows.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EncodedRows {
-    /// The output of the [`RowEncoder`].
+    /// The output of the encoder.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
-    /// The end of each row in `bytes`.
-    pub ends: Vec<usize>,
     /// The number of predicted values per row.
     pub width: usize,
+}
+
+impl EncodedRows {
+    /// Moves the leading bytes to `emit` in chunks of the size that [`Predictor::threads_and_backlog`] assumes, even if that
+    /// divides a row.
+    ///
+    /// # Errors
+    /// Returns the errors of `emit`.
+    pub fn emit_full_chunks(&mut self, emit: Emit<EncodedRows>) -> Result<()> {
+        let (full_bytes, width) = (self.bytes.len() / CHUNK_BYTES * CHUNK_BYTES, self.width);
+        let full = self.bytes.drain(..full_bytes);
+        full.as_slice()
+            .chunks(CHUNK_BYTES)
+            .try_for_each(|chunk| emit(EncodedRows { bytes: chunk.into(), width }))
+    }
 }
 
 /// The position of a predicted row.
@@ -129,7 +143,7 @@ impl Predictor {
     /// # Errors
     /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if the model needs more memory.
     pub fn open(out: &Path, models: &[Model], limits: Limits) -> Result<Predictor> {
-        let (saved, file) = SavedModel::open(out, models)?;
+        let (saved, file) = SavedModel::open(out, models, NameForm::Compact)?;
         let bytes = model_bytes(&saved);
         let is_divisible = saved.algorithm.table_access() != TableAccess::Whole;
         let is_streamed =
@@ -152,7 +166,7 @@ impl Predictor {
     }
 
     /// Returns the model, for its card, names and options. Its tables may have no rows, so use the methods of
-    /// this type for inference.
+    /// this type for inference. Its names may be [compact](crate::data::OneHotNames), so a reader needs its schema too.
     pub fn model(&self) -> &SavedModel {
         &self.saved
     }
@@ -311,7 +325,6 @@ impl Predictor {
         }
         let add = |chunk: &mut EncodedRows, row: RowPosition, values: &[f32]| {
             encode(row.offset + row.index, values, &mut chunk.bytes);
-            chunk.ends.push(chunk.bytes.len());
             chunk.width = values.len();
             chunk.bytes.len() >= CHUNK_BYTES
         };
@@ -393,14 +406,7 @@ impl Predictor {
             outcome?;
             chunk.map_or(Ok(()), emit)
         };
-        // A vector's capacity can be twice its length.
-        self.map_on_ranks(
-            group,
-            tasks.len(),
-            (threads, 1 + buffer_bytes / (4 * CHUNK_BYTES)),
-            &produce,
-            write,
-        )
+        self.map_on_ranks(group, tasks.len(), self.threads_and_backlog(task_bytes)?, &produce, write)
     }
 
     /// Returns the test metrics on `data`. A model that ranks items needs the `seen` ratings to exclude, and both
@@ -489,6 +495,15 @@ impl Predictor {
     /// Returns [`Error::Usage`] if the budget is too small for one.
     pub fn threads_for(&self, bytes: usize) -> Result<usize> {
         Ok(self.schedule(bytes)?.0)
+    }
+
+    /// Returns the result of [`Predictor::threads_for`], and the number of [`EncodedRows`] that each thread may queue.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the budget is too small for one thread.
+    pub fn threads_and_backlog(&self, bytes: usize) -> Result<(usize, usize)> {
+        let (threads, buffer_bytes) = self.schedule(bytes)?;
+        Ok((threads, 1 + buffer_bytes / (4 * CHUNK_BYTES))) // A vector's capacity can be twice its length.
     }
 
     /// Returns the values of `rows` of an `f32` table in row-major order, wherever the table is.

@@ -10,7 +10,7 @@
 //! one after the other. Versions are never deleted, because a reader may be using any of them.
 
 use super::parent::absolute;
-use super::saved::{CARD, NAMES};
+use super::saved::{CARD, NAMES, NameForm};
 use super::{Card, Model, SavedModel};
 use crate::run::ParentId;
 use crate::table::io::MODEL;
@@ -126,7 +126,7 @@ impl Log {
 
     /// Verifies the files of `version`.
     fn verify(&self, version: &Version, models: &[Model]) -> Result<()> {
-        SavedModel::open(self.files(&version.id).location(), models).map(drop)
+        SavedModel::open(self.files(&version.id).location(), models, NameForm::Compact).map(drop)
     }
 
     /// Appends the version that `next` derives from the current one and the new position, unless it is the current one.
@@ -194,7 +194,7 @@ pub fn check_not_registry(out: &Path) -> Result<()> {
 /// the storage, the current version is either the old model or the new one.
 pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Version> {
     let (mut log, source) = (Log::open(registry)?, resolve(source)?);
-    SavedModel::open(&source, models)?;
+    SavedModel::open(&source, models, NameForm::Compact)?;
     let origin = absolute(&source)?;
     let target = RunReader::open(registry)?;
     if target.contains(CARD)? || target.contains(RUN_METADATA)? {
@@ -214,7 +214,8 @@ pub fn promote(source: &Path, registry: &Path, models: &[Model]) -> Result<Versi
     }
     let id = format!("{:016x}", nonce());
     let files = log.files(&id);
-    let copied = copy_model(&source, &files).and_then(|()| SavedModel::open(files.location(), models));
+    let copied = copy_model(&source, &files)
+        .and_then(|()| SavedModel::open(files.location(), models, NameForm::Compact));
     // No record refers to the copy, so a leftover is harmless.
     let Card { model, xxh3, .. } = copied.inspect_err(|_| drop(files.delete_all("")))?.0.card;
     let xxh3 = xxh3.unwrap_or_default();

@@ -147,6 +147,13 @@ impl Checksums {
     }
 }
 
+/// The form in which the names of one-hot features are loaded; see [`OneHotNames`].
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum NameForm {
+    Complete,
+    Compact,
+}
+
 /// A trained model, stored as `model.json` (the card), `names.json` (original IDs) and `model.safetensors`.
 #[derive(Debug)]
 pub struct SavedModel {
@@ -171,18 +178,18 @@ impl SavedModel {
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if the directory has
     /// no model.
     pub fn load(out: &Path, models: &[Model]) -> Result<SavedModel> {
-        let (mut saved, file) = SavedModel::open(out, models)?;
+        let (mut saved, file) = SavedModel::open(out, models, NameForm::Complete)?;
         saved.load_tables(&file, &|_| true)?;
         Ok(saved)
     }
 
     /// Verifies the files in `out`. Returns the model without the rows of its tables, and the file that has them.
-    pub(super) fn open(out: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
+    pub(super) fn open(out: &Path, models: &[Model], form: NameForm) -> Result<(SavedModel, TablesReader)> {
         let read_card = || RunReader::open(registry::resolve(out).ok()?).ok()?.get(CARD).ok()?;
         let mut previous_card = None;
         // The files may have been replaced while they were read. A failure is final once the card stays the same.
         for _ in 0..MAX_REREADS {
-            let result = SavedModel::open_once(out, models);
+            let result = SavedModel::open_once(out, models, form);
             if !result.as_ref().is_err_and(may_be_due_to_replacement) {
                 return result;
             }
@@ -191,16 +198,16 @@ impl SavedModel {
                 return result;
             }
         }
-        SavedModel::open_once(out, models)
+        SavedModel::open_once(out, models, form)
     }
 
-    fn open_once(location: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
+    fn open_once(location: &Path, models: &[Model], form: NameForm) -> Result<(SavedModel, TablesReader)> {
         let is_link = location.components().as_path().is_symlink(); // This ignores a trailing slash.
         let target = is_link.then(|| location.canonicalize().ok()).flatten();
         let out = &*registry::resolve(target.as_deref().unwrap_or(location))?;
         let files = RunReader::open(out)?.files(CARD)?;
         let read = |name: &str| files.get(name)?.ok_or_else(|| not_found(out, name));
-        let saved = SavedModel::without_tables(&files.to_string(), &read, models)?;
+        let saved = SavedModel::without_tables(&files.to_string(), &read, models, form)?;
         let source = files.locate(io::MODEL);
         // The reader keeps the downloaded file open, so its directory can be removed.
         let download = files.local_dir().is_none().then(|| TempDir::new("model")).transpose()?;
@@ -330,7 +337,9 @@ impl SavedModel {
         let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
         let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
         let mut names = Vec::new();
-        OneHotNames::new(&self.names, None).write_json(&self.schema, &mut names).map_err(Error::io(NAMES))?;
+        OneHotNames::new(&self.names, Some(&self.schema))
+            .write_json(&self.schema, &mut names)
+            .map_err(Error::io(NAMES))?;
         let additions = CardAdditions { parent: self.parent.clone(), names_xxh3: Some(io::checksum(&names)) };
         Ok([(io::MODEL, tables), (NAMES, names), (CARD, card.to_json(additions)?)])
     }
@@ -345,7 +354,7 @@ impl SavedModel {
         read: &dyn Fn(&str) -> Result<Vec<u8>>,
         models: &[Model],
     ) -> Result<SavedModel> {
-        let mut saved = SavedModel::without_tables(source, read, models)?;
+        let mut saved = SavedModel::without_tables(source, read, models, NameForm::Complete)?;
         let (source, tables) = (Path::new(source).join(io::MODEL), read(io::MODEL)?);
         verify(&source, &io::checksum(&tables), saved.card.xxh3.as_deref())?;
         saved
@@ -362,12 +371,14 @@ impl SavedModel {
         source: &str,
         read: &dyn Fn(&str) -> Result<Vec<u8>>,
         models: &[Model],
+        form: NameForm,
     ) -> Result<SavedModel> {
         let json = read(CARD)?;
         let (card, model) = Card::parse(source, &json, models)?;
         let CardAdditions { parent, names_xxh3 } = parse_json(source, CARD, &json)?;
         let json = read(NAMES)?;
-        let (names, schema) = Names::parse_with_schema(&json).map_err(invalid_json(source, NAMES))?;
+        let (names, schema) = Names::parse_with_schema(&json, form == NameForm::Compact)
+            .map_err(invalid_json(source, NAMES))?;
         verify(&Path::new(source).join(NAMES), &io::checksum(&json), names_xxh3.as_deref())?;
         let schema = schema.or_options(&card.run.read);
         let algorithm = model.create_for_inference(&card)?;

@@ -5,14 +5,33 @@ use crate::mf;
 use crate::ranking::{self, Factors, NormTiers, RowSource, ScoredItem, items_of};
 use dunlin::data::Batches;
 use dunlin::data::distributed::Group;
-use dunlin::model::{Predictor, check_same, check_same_data};
+use dunlin::model::{EncodedRows, Predictor, check_same, check_same_data};
 use dunlin::util::parallel::Emit;
 use dunlin::{Error, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The maximum number of finished batches that a thread may queue.
-const MAX_QUEUED_BATCHES: usize = 2;
+/// The memory per listed item that a thread reserves for its unwritten output.
+const OUTPUT_BYTES_PER_ITEM: usize = 16;
+
+/// The destination of lists of items.
+#[non_exhaustive]
+pub struct ListSink<'a> {
+    /// Appends the list of the query with this index to a buffer. It runs on the thread that has ranked the items.
+    pub encode: ListEncoder<'a>,
+    /// Receives the encoded lists on rank 0, in order. A list may be divided at any multiple of 16 bytes of the buffer.
+    pub write: Emit<'a, EncodedRows>,
+}
+
+/// See [`ListSink::encode`].
+pub type ListEncoder<'a> = &'a (dyn Fn(usize, &[ScoredItem], &mut Vec<u8>) + Sync);
+
+impl<'a> ListSink<'a> {
+    /// Creates a sink from its functions.
+    pub fn new(encode: ListEncoder<'a>, write: Emit<'a, EncodedRows>) -> ListSink<'a> {
+        ListSink { encode, write }
+    }
+}
 
 /// The rows of some users, and the items to exclude for each of them.
 type Batch = (Factors, Vec<Vec<u32>>);
@@ -38,9 +57,9 @@ impl RowSource for SavedRows<'_> {
 }
 
 /// A recommender that gives the results of [`super::Recommender`] within the memory and thread limits of a
-/// [`Predictor`]. The ranks of a `group` need equal arguments and divide the users, and only rank 0 calls `visit`.
+/// [`Predictor`]. The ranks of a `group` need equal arguments and divide the users.
 ///
-/// Its methods fail if the model cannot be read or the budget is too small, and return the errors of `visit`.
+/// Its methods fail if the model cannot be read or the budget is too small, and return the errors of the `sink`.
 #[derive(Debug)]
 pub struct StreamedRecommender<'a> {
     predictor: &'a Predictor,
@@ -58,16 +77,18 @@ impl StreamedRecommender<'_> {
         Ok(StreamedRecommender { predictor, items: SavedRows { predictor, table: ITEMS }, scorer })
     }
 
-    /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
+    /// Passes the `n` items whose factors have the highest cosine similarity to those of `item` to `sink`.
     ///
     /// # Errors
     /// See [`StreamedRecommender`].
-    pub fn similar_items(&self, item: u32, n: usize) -> Result<Vec<ScoredItem>> {
+    pub fn similar_items(&self, item: u32, n: usize, sink: ListSink) -> Result<()> {
         self.predictor.threads_for(ranking::working_bytes(1, self.items.shape(), n))?;
-        self.scorer.similar_items(&self.items, item, n)
+        let mut list = EncodedRows::default();
+        (sink.encode)(0, &self.scorer.similar_items(&self.items, item, n)?, &mut list.bytes);
+        (sink.write)(list)
     }
 
-    /// Passes the `n` best items for each of the training `users` to `visit`, in order, excluding those in
+    /// Passes the `n` best items for each of the training `users` to `sink`, in order, excluding those in
     /// `seen` ([`super::seen_batches`]). Every rank needs all of `seen`.
     ///
     /// # Errors
@@ -78,11 +99,11 @@ impl StreamedRecommender<'_> {
         n: usize,
         seen: &Batches,
         group: Group,
-        visit: Emit<(usize, Vec<ScoredItem>)>,
+        sink: ListSink,
     ) -> Result<()> {
         check_same(group, "users", &users)?;
         check_same_data(group, "seen items", seen)?;
-        self.recommend_share((users, group.local_blocks(users.len())), n, seen, group, visit)
+        self.recommend_share((users, group.local_blocks(users.len())), n, seen, group, sink)
     }
 
     /// Runs [`StreamedRecommender::recommend_for_users`] for all training users. A rank needs only its local blocks of `seen`.
@@ -94,10 +115,10 @@ impl StreamedRecommender<'_> {
         n: usize,
         seen: &Batches,
         group: Group,
-        visit: Emit<(usize, Vec<ScoredItem>)>,
+        sink: ListSink,
     ) -> Result<()> {
         let users: Vec<u32> = (0..self.predictor.model().card.shape.rows as u32).collect();
-        self.recommend_share((&users, seen.users_of(group.local_blocks(seen.len()))), n, seen, group, visit)
+        self.recommend_share((&users, seen.users_of(group.local_blocks(seen.len()))), n, seen, group, sink)
     }
 
     /// Ranks the items for this rank's `share` of the `users`.
@@ -107,7 +128,7 @@ impl StreamedRecommender<'_> {
         n: usize,
         seen: &Batches,
         group: Group,
-        visit: Emit<(usize, Vec<ScoredItem>)>,
+        sink: ListSink,
     ) -> Result<()> {
         let load = |batch: Range<usize>| {
             let users = &users[batch];
@@ -120,10 +141,10 @@ impl StreamedRecommender<'_> {
         let ratings: usize = seen.rows_by_rank(group)?.iter().sum();
         let bytes_per_user = ratings * size_of::<u32>() / self.predictor.model().card.shape.rows.max(1);
         let batch_bytes = self.batch_size(share.len(), n) * bytes_per_user;
-        self.rank_in_batches(share, n, 2 * max_block_bytes + batch_bytes, &load, group, visit)
+        self.rank_in_batches(share, n, 2 * max_block_bytes + batch_bytes, &load, group, sink)
     }
 
-    /// Passes the `n` best items for each new user to `visit`, in order, given their ratings or counts. It omits their
+    /// Passes the `n` best items for each new user to `sink`, in order, given their ratings or counts. It omits their
     /// `excluded` items.
     ///
     /// # Errors
@@ -134,7 +155,7 @@ impl StreamedRecommender<'_> {
         excluded: &[Vec<u32>],
         n: usize,
         group: Group,
-        visit: Emit<(usize, Vec<ScoredItem>)>,
+        sink: ListSink,
     ) -> Result<()> {
         check_same(group, "new users or their seen items", &(users, excluded))?;
         let sums = self.scorer.initial_sums(&self.items)?;
@@ -151,7 +172,7 @@ impl StreamedRecommender<'_> {
             2 * size_of_val(&sums[..]),
             &load,
             group,
-            visit,
+            sink,
         )
     }
 
@@ -168,40 +189,39 @@ impl StreamedRecommender<'_> {
         load_bytes: usize,
         load: &(dyn Fn(Range<usize>) -> Result<Batch> + Sync),
         group: Group,
-        visit: Emit<(usize, Vec<ScoredItem>)>,
+        sink: ListSink,
     ) -> Result<()> {
         let (count, n) = (share.len(), n.min(self.items.shape().0));
         let batch_size = self.batch_size(count, n);
-        let queue_bytes = MAX_QUEUED_BATCHES * batch_size * n * size_of::<ScoredItem>();
+        let output_bytes = batch_size * n * OUTPUT_BYTES_PER_ITEM;
         let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
-        let (bytes, item_count) = (working_bytes + queue_bytes + load_bytes, self.items.shape().0);
-        let (threads, tiers) =
-            match self.predictor.threads_for(bytes + NormTiers::BYTES_PER_ITEM * item_count) {
-                Ok(threads) => (threads, NormTiers::new(&self.items, count)?),
-                Err(_) => (self.predictor.threads_for(bytes)?, NormTiers::single(item_count)),
+        let (bytes, item_count) = (working_bytes + output_bytes + load_bytes, self.items.shape().0);
+        let (limits, tiers) =
+            match self.predictor.threads_and_backlog(bytes + NormTiers::BYTES_PER_ITEM * item_count) {
+                Ok(limits) => (limits, NormTiers::new(&self.items, count)?),
+                Err(_) => (self.predictor.threads_and_backlog(bytes)?, NormTiers::single(item_count)),
             };
-        let produce = |task: usize, emit: Emit<Vec<(usize, Vec<ScoredItem>)>>| {
+        let produce = |task: usize, emit: Emit<EncodedRows>| {
             let first = share.start + task * batch_size;
             let (rows, seen) = load(first..share.end.min(first + batch_size))?;
-            let ((users, offsets), mut lists) = (self.scorer.split_offsets(rows), Vec::new());
+            let (users, offsets) = self.scorer.split_offsets(rows);
+            let (mut lists, mut outcome) = (EncodedRows::default(), Ok(()));
             ranking::rank_items(
                 &users,
                 (&self.items, &tiers),
                 n,
                 &|index| &seen[index],
                 &mut |index, top_items| {
-                    lists.push((first + index, add_offset(top_items, offsets[index])));
+                    if outcome.is_ok() {
+                        let items = add_offset(top_items, offsets[index]);
+                        (sink.encode)(first + index, &items, &mut lists.bytes);
+                        outcome = lists.emit_full_chunks(emit);
+                    }
                 },
             )?;
-            emit(lists)
+            outcome.and_then(|()| emit(lists))
         };
-        self.predictor.map_on_ranks(
-            group,
-            count.div_ceil(batch_size),
-            (threads, MAX_QUEUED_BATCHES),
-            &produce,
-            &mut |lists: Vec<_>| lists.into_iter().try_for_each(&mut *visit),
-        )
+        self.predictor.map_on_ranks(group, count.div_ceil(batch_size), limits, &produce, sink.write)
     }
 }
 
