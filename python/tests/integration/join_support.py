@@ -97,16 +97,16 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def await_all_ranks():
-    """Block until every rank has called this once, without using the group. Later calls return immediately.
+def await_all_ranks(point="fault", *, killed=0):
+    """Block until all ranks but the `killed` have reached `point` once, without using the group.
 
     Call it before a fault whose step matters. A rank can leave a collective before the others, and if it fails before
     they have left too, they repeat that collective without it.
     """
     directory = Path(os.environ["LAUNCH_DIRECTORY"])
-    (directory / f"{launcher_rank()}.arrived").touch()
+    (directory / f"{launcher_rank()}.{point}").touch()
     deadline = time.monotonic() + 120
-    while len(arrived := list(directory.glob("*.arrived"))) < int(os.environ["WORLD_SIZE"]):
+    while len(arrived := list(directory.glob(f"*.{point}"))) < int(os.environ["WORLD_SIZE"]) - killed:
         assert time.monotonic() < deadline, f"only these ranks have arrived: {[path.stem for path in arrived]}"
         time.sleep(0.01)
 

@@ -585,8 +585,8 @@ def concatenate_uneven_rows():
     rank = launcher_rank()
     rows = 10.0 * rank + torch.arange(1, [3, 6, 4][rank])
     dist.all_gather(sizes := list(torch.empty(3, 1, dtype=torch.int64)), torch.tensor(rows.shape))
+    await_all_ranks()
     if rank == 1:
-        time.sleep(0.1)  # The others must have finished that collective.
         die()
     dist.all_gather(parts := list(torch.empty(3, 5)), nn.functional.pad(rows, (0, 5 - len(rows))))
     return torch.cat([part[:size] for part, size in zip(parts, sizes, strict=True)]).tolist()
@@ -1942,6 +1942,7 @@ def test_local_sgd_without_an_optimizer_is_an_error():
 
 def step_with_weight_copies():
     model = DistributedDataParallel(mlp())
+    await_all_ranks()
     model(batch(0)[0]).mean().backward()
     with pytest.warns(RuntimeWarning, match="ShadowSgd keeps a copy of the weights in its state 'z'"):
         ShadowSgd(model.parameters()).step()

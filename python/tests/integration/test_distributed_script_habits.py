@@ -347,9 +347,17 @@ def test_state_is_saved_if_rank_0_fails_after_the_last_collective(tmp_path, is_e
     torch.testing.assert_close(list(state["models"][0].values()), reference(6, interval=4))
 
 
+RAISES_AFTER_A_FAILURE = """
+from test_distributed_backend import await_all_ranks, kill_rank_1
+
+train_ddp(8, kill_rank_1)
+await_all_ranks("end", killed=1)
+raise OSError("no file")
+"""
+
+
 def test_state_is_saved_if_all_survivors_raise_after_a_failure(tmp_path):
-    source = "from test_distributed_backend import kill_rank_1\ntrain_ddp(8, kill_rank_1)\nraise OSError('no file')"
-    (script := tmp_path / "script.py").write_text(SETUP + source)
+    (script := tmp_path / "script.py").write_text(SETUP + RAISES_AFTER_A_FAILURE)
     assert launch(error_of, script, ranks=3) == ["no file", None, "no file"]
     (state,) = map(torch.load, tmp_path.glob("dunlin-state-*"))
     torch.testing.assert_close(list(state["models"][0].values()), reference(8, interval=4, failed_at=6))

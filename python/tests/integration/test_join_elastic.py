@@ -191,6 +191,8 @@ def freeze_before_a_join():
     for epoch in range(3):
         model[0].requires_grad_(epoch == 0)
         for index, batch in enumerate(loader):
+            if epoch == 1:
+                await_all_ranks()
             if (flock.rank, epoch) == (1, 1):
                 die()
             if (flock.rank, epoch, index) == (0, 1, 0):
