@@ -353,8 +353,8 @@ class Averaging(Strategy):
             self.group.warn_once(
                 "momentum",
                 f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
-                "DiLoCo, which therefore starts from zero. Save optimizer.state_dict() with torch.save; "
-                "torch.distributed.checkpoint drops the momentum",
+                "DiLoCo, which therefore starts from zero. To keep it in checkpoints, save optimizer.state_dict() with "
+                "torch.save; torch.distributed.checkpoint drops the momentum",
             )
 
     def _check_inner_momentum(self, optimizer: Optimizer) -> None:
@@ -395,8 +395,7 @@ class Diloco(Averaging):
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
-        outer_momentum.install()
-        outer_momentum.adopt(state.find_script_objects().optimizers)
+        outer_momentum.install_late()
 
     def broadcast_initial_state(self) -> None:
         super().broadcast_initial_state()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache, partial, wraps
@@ -15,7 +14,7 @@ from torch.optim import Optimizer
 
 from .hooks import eager
 from .replica import optimized_parameters
-from .state import has_trained
+from .state import find_script_objects, has_trained
 
 #: The attribute, which maps the indices of a group's parameters to tensors. `torch.save` keeps it, like the
 #: ``_metadata`` of a module's state dict, and so does PyTorch's own `load_state_dict`. An entry would break code that
@@ -65,11 +64,13 @@ def install() -> None:
         setattr(Optimizer, method.__name__, eager(method))
 
 
-def adopt(optimizers: Iterable[Optimizer]) -> None:
-    """Record the momentum that `optimizers` have loaded before `install`."""
-    for optimizer in optimizers:
+@cache
+def install_late() -> None:
+    """Call `install` while the script is running, and record the momentum that its optimizers have already loaded."""
+    install()
+    for optimizer in find_script_objects().optimizers:
         _take_loaded(optimizer)
-        if "torch.distributed.checkpoint" in sys.modules:  # Its loads leave no attribute.
+        if has_trained(optimizer):  # A checkpoint without momentum cannot be told from local steps.
             _resumed.add(optimizer)
 
 

@@ -244,10 +244,10 @@ class Session:
         snapshot, objects = self._snapshot, state.find_script_objects()
         self.replica.refresh()
         try:
-            state.load_training_state(self.replica, objects, snapshot)
+            ambiguous = state.load_training_state(self.replica, objects, snapshot)
         except ValueError as error:
             strategy.group.fail(str(error))
-        if ambiguous := state.find_ambiguous(self.replica, objects.optimizers):
+        if ambiguous:
             strategy.group.warn_once("optimizers", _AMBIGUOUS_OPTIMIZERS.format(type(ambiguous[0]).__name__))
         outside = outside_modules.summarize(self.replica, objects.modules)
         if layer := outside_modules.find_outdated(outside, snapshot["outside"]):

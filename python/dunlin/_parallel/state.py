@@ -28,7 +28,7 @@ class ScriptObjects(NamedTuple):
 
 
 def find_script_objects() -> ScriptObjects:
-    """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo starts."""
+    """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo first starts."""
     gc.collect()
     kinds = (nn.Module, Optimizer, getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler))
     found = [each for each in gc.get_objects() if issubclass(type(each), kinds)]
@@ -104,11 +104,6 @@ def has_trained(optimizer: Optimizer) -> bool:
     )
 
 
-def find_ambiguous(replica: Replica, optimizers: Iterable[Optimizer]) -> list[Optimizer]:
-    """Return the `optimizers` that differ from another in neither their class, their parameters nor a variable."""
-    return list(_duplicates(_keys_by_variable(replica, optimizers)))
-
-
 def _keys_by_variable(replica: Replica, optimizers: Iterable[Optimizer]) -> dict[Optimizer, str]:
     """Return longer keys for the `optimizers` that have the same class and parameters as another."""
     keys = {optimizer: replica.optimizer_key(optimizer) for optimizer in optimizers if replica.slots_of(optimizer)}
@@ -167,8 +162,11 @@ def training_state(replica: Replica, objects: ScriptObjects) -> State:
     }
 
 
-def load_training_state(replica: Replica, objects: ScriptObjects, state: State) -> None:
-    """Load the result of `training_state`."""
+def load_training_state(replica: Replica, objects: ScriptObjects, state: State) -> list[Optimizer]:
+    """Load the result of `training_state`.
+
+    Returns the optimizers that differ from another in neither their class, their parameters nor a variable.
+    """
     states, keys = state["optimizers"], _keys_by_variable(replica, objects.optimizers)
     for optimizer in filter(replica.slots_of, objects.optimizers):
         if (saved := states.get(keys.get(optimizer)) or states.get(replica.optimizer_key(optimizer))) is None:
@@ -187,6 +185,7 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
         raise ValueError("a late joiner does not support several GradScalers with different states; use one")
     for scaler in objects.scalers if state["scalers"] else []:
         scaler.load_state_dict(state["scalers"][0])
+    return list(_duplicates(keys))
 
 
 def _drop_unportable(state: State) -> State:

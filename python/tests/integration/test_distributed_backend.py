@@ -993,13 +993,13 @@ def test_diloco_resumes_with_its_outer_momentum():
     torch.testing.assert_close(found[0], reference(16, interval=4, momentum=0.9, rate=0.7, inner_momentum=0))
 
 
-def load_and_join(checkpoint, steps):
-    """Resume a model with two optimizers. Without `checkpoint`, start with a local step."""
+def load_and_join(checkpoint, steps, *, warms_up=True):
+    """Resume a model with two optimizers. Without `checkpoint`, start with a local step if it `warms_up`."""
     network = mlp()
     optimizers = [torch.optim.Adam(layer.parameters(), lr=0.01) for layer in network[::2]]
     for target, state in zip([network, *optimizers], copy.deepcopy(checkpoint), strict=False):
         target.load_state_dict(state)
-    if not checkpoint:
+    if warms_up and not checkpoint:
         train(network, optimizers[0], [batch(0)])
     flock = dunlin.join(network, optimizers[0], strategy="diloco:4")
     for step in steps:
@@ -1013,13 +1013,30 @@ def load_before_joining(checkpoints):
     warnings.filterwarnings("error", ".*outer momentum")
     if checkpoints:  # Only the first load precedes every `join`.
         return [load_and_join(checkpoints[launcher_rank()], range(4, 8))[0] for _ in range(2)]
-    load_and_join(load_and_join([], range(2)), range(1))  # This checkpoint precedes the first outer step.
+    # This checkpoint precedes the first outer step. A warm-up before the first `join` would resemble a load.
+    load_and_join(load_and_join([], range(2), warms_up=False), range(1))
     return load_and_join([], range(4)), load_and_join([], range(8))[0]
 
 
 def test_join_resumes_the_outer_momentum_of_optimizers_that_were_loaded_earlier():
     checkpoints, expected = zip(*launch(load_before_joining, None), strict=True)
     assert_identical([*expected, *launch(load_before_joining, checkpoints)[0]])
+
+
+def join_with_a_checkpoint_of_plain_pytorch():
+    network = mlp()
+    train(network, earlier := sgd(network), [batch(0)])
+    (optimizer := sgd(network)).load_state_dict(earlier.state_dict())
+    flock = dunlin.join(network, optimizer, strategy="diloco:4,momentum=0.5")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(network, optimizer, map(batch, range(4)))
+    flock.leave()
+    return sum("not the outer momentum" in str(warning.message) for warning in caught)
+
+
+def test_join_warns_if_an_optimizer_was_loaded_earlier_without_the_outer_momentum():
+    assert launch(join_with_a_checkpoint_of_plain_pytorch) == [1, 0]
 
 
 def load_an_unsuitable_checkpoint():
