@@ -14,8 +14,6 @@ use std::collections::{HashMap, HashSet};
 
 /// The maximum size of a vector. Each element takes memory for its name and weights, even if it is always 0.
 const MAX_VECTOR_SIZE: usize = 1 << 24;
-/// The reason for which a column of lists or vectors without values cannot be read.
-const NO_VECTORS: &str = "starts without values";
 
 /// The type of a column.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -30,6 +28,8 @@ pub(crate) enum Type {
     Time(TimeUnit),
     /// Vectors of this size.
     Vector(usize),
+    /// Lists or vectors without a value that shows their size. They cannot be read.
+    UnsizedVector,
     /// Values that cannot be read, with a description.
     Unsupported(String),
 }
@@ -74,7 +74,7 @@ pub(super) type Key = (String, usize);
 impl Field {
     /// Returns whether the column has one readable value per row.
     pub(crate) fn is_scalar(&self) -> bool {
-        !matches!(self.value_type, Type::Vector(_) | Type::Unsupported(_))
+        !matches!(self.value_type, Type::Vector(_) | Type::UnsizedVector | Type::Unsupported(_))
     }
 
     /// Returns the unit of the values if they are times that are read as numbers.
@@ -100,7 +100,7 @@ impl Field {
     fn with_length(mut self, length: Option<usize>, format: Format, data_type: &DataType) -> Vec<Field> {
         self.is_single_precision = is_single_precision(data_type);
         let value_type = match length {
-            None => Type::Unsupported(NO_VECTORS.into()),
+            None => Type::UnsizedVector,
             Some(0) => Type::Unsupported("starts with an empty list".into()),
             Some(length) if length > MAX_VECTOR_SIZE => {
                 Type::Unsupported(format!("has {length} values per row (the maximum is {MAX_VECTOR_SIZE})"))
@@ -121,7 +121,7 @@ impl Field {
 
     /// Returns whether this is a column of lists or vectors whose length is not yet known.
     pub(super) fn lacks_length(&self) -> bool {
-        matches!(&self.value_type, Type::Unsupported(reason) if reason == NO_VECTORS)
+        self.value_type == Type::UnsizedVector
     }
 
     /// Returns the fields that replace this one, which has had no values, if the column at this `position` of a later `file`
@@ -144,7 +144,7 @@ impl Field {
             (Type::Number, _) => "numbers".into(),
             (Type::Text, _) => "text or dates".into(),
             (Type::Time(unit), _) => unit.to_string(),
-            (Type::Unknown | Type::Unsupported(_), _) => "another type".into(),
+            (Type::Unknown | Type::UnsizedVector | Type::Unsupported(_), _) => "another type".into(),
         }
     }
 

@@ -358,7 +358,8 @@ impl<'a> Table<'a> {
 }
 
 /// The search for the columns' types. A scalar column gets the type that it has in the first file that starts with
-/// values in it. For a column without values, pandas and other writers can only guess the type. Lists and vectors get their length from the first file that has any.
+/// values in it. For a column without values, pandas and other writers can only guess the type.
+/// Lists and vectors get their length from the first file that has any.
 #[derive(Serialize, Deserialize)]
 struct ColumnSearch {
     first_file: String,
@@ -371,42 +372,42 @@ struct ColumnSearch {
 
 impl ColumnSearch {
     fn new(first_file: &str, format: Format, fields: Vec<Field>) -> ColumnSearch {
-        let is_used =
-            |field: &&Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
-        let untyped = fields.iter().filter(is_used).map(|field| field.key.clone()).collect();
+        let untyped = scalar_columns(&fields).collect();
         ColumnSearch { first_file: first_file.into(), format, fields, untyped, searched_files: 0 }
     }
 
     /// Searches the next `file`, and breaks if it is the last one to search.
     fn add_types(&mut self, file: &BatchFile, range: &FileRange) -> Result<ControlFlow<()>> {
-        let mut types = schema::types_with_values(file, range, &self.untyped);
+        let types = schema::types_with_values(file, range, &self.untyped);
         let positions: HashMap<Key, usize> = schema::keys(file.schema()).into_iter().collect();
         for mut field in std::mem::take(&mut self.fields) {
-            if let Some(value_type) = types.remove(&field.key) {
-                self.untyped.remove(&field.key);
-                field.value_type = value_type;
+            let is_untyped = self.untyped.contains(&field.key) && !types.contains_key(&field.key);
+            if let Some(value_type) = types.get(&field.key) {
+                field.value_type = value_type.clone();
             }
             // PyArrow gives a column of only nulls a scalar type.
-            let may_be_list = self.format == Format::Csv && self.untyped.contains(&field.key);
-            match positions
-                .get(&field.key)
-                .filter(|_| self.searched_files > 0 && (field.lacks_length() || may_be_list))
-            {
+            let may_be_list = field.lacks_length() || (is_untyped && self.format == Format::Csv);
+            match positions.get(&field.key).filter(|_| self.searched_files > 0 && may_be_list) {
                 Some(position) => {
                     self.fields.extend(field.with_length_in((file, range), *position, self.format)?)
                 }
                 None => self.fields.push(field),
             }
         }
-        for field in self.fields.iter().filter(|field| field.kind != FieldKind::Column || !field.is_scalar())
-        {
-            self.untyped.remove(&field.key);
-        }
+        self.untyped = scalar_columns(&self.fields)
+            .filter(|key| self.untyped.contains(key) && !types.contains_key(key))
+            .collect();
         self.searched_files += 1;
         let has_all_types = self.untyped.is_empty() && !self.fields.iter().any(Field::lacks_length);
         let is_done = has_all_types || self.searched_files >= MAX_FILES_FOR_TYPES;
         Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
+}
+
+/// Returns the stored scalar columns that are not ignored.
+fn scalar_columns(fields: &[Field]) -> impl Iterator<Item = Key> {
+    let is_used = |field: &&Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
+    fields.iter().filter(is_used).map(|field| field.key.clone())
 }
 
 /// Returns those of the `names` that are not among the `fields` of the first file, but are columns of another file. All

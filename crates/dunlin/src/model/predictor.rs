@@ -406,7 +406,7 @@ impl Predictor {
             outcome?;
             chunk.map_or(Ok(()), emit)
         };
-        self.map_on_ranks(group, tasks.len(), self.threads_and_backlog(task_bytes)?, &produce, write)
+        self.map_on_ranks(group, tasks.len(), (threads, backlog(buffer_bytes)), &produce, write)
     }
 
     /// Returns the test metrics on `data`. A model that ranks items needs the `seen` ratings to exclude, and both
@@ -503,7 +503,7 @@ impl Predictor {
     /// Returns [`Error::Usage`] if the budget is too small for one thread.
     pub fn threads_and_backlog(&self, bytes: usize) -> Result<(usize, usize)> {
         let (threads, buffer_bytes) = self.schedule(bytes)?;
-        Ok((threads, 1 + buffer_bytes / (4 * CHUNK_BYTES))) // A vector's capacity can be twice its length.
+        Ok((threads, backlog(buffer_bytes)))
     }
 
     /// Returns the values of `rows` of an `f32` table in row-major order, wherever the table is.
@@ -518,6 +518,11 @@ impl Predictor {
         table.range().for_each(|row| values.extend_from_slice(table.row(row)));
         Ok(values)
     }
+}
+
+/// Returns the number of chunks that a thread with a buffer of this size may queue.
+fn backlog(buffer_bytes: usize) -> usize {
+    1 + buffer_bytes / (4 * CHUNK_BYTES) // A vector's capacity can be twice its length.
 }
 
 /// Returns the rank of each ID among the distinct known IDs, and those IDs in ascending order.

@@ -151,6 +151,7 @@ impl<'a> Columns<'a> {
                     continue;
                 }
                 (Type::Vector(_), _) => "has vectors, which can only be numeric features".into(),
+                (Type::UnsizedVector, _) => "starts without values and cannot be read".into(),
                 (Type::Unsupported(reason), _) => format!("{reason} and cannot be read"),
             };
             let name = &field.name;
