@@ -1,4 +1,4 @@
-"""Tests of reading Parquet and Arrow files as pyarrow, pandas and Polars write them."""
+"""Tests of reading Parquet and Arrow files as pyarrow, pandas, Polars and DuckDB write them."""
 
 import datetime
 import decimal
@@ -9,6 +9,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import dunlin
 import numpy as np
 import pandas as pd
@@ -51,6 +52,12 @@ def pyarrow_writer(**options):
     return lambda frame, path: pq.write_table(pa.table(frame), path, row_group_size=70, **options)
 
 
+def write_with_duckdb(frame, path, version="v1"):
+    with duckdb.connect(config={"autoinstall_known_extensions": False}) as connection:
+        connection.register("frame", pa.table(frame))
+        connection.execute(f"COPY frame TO ? (FORMAT parquet, PARQUET_VERSION {version})", [str(path)])
+
+
 WRITERS = {
     **{codec: pyarrow_writer(compression=codec) for codec in ["snappy", "zstd", "gzip", "lz4", "brotli"]},
     "plain pages": pyarrow_writer(use_dictionary=False, data_page_version="2.0", write_page_checksum=True),
@@ -62,6 +69,8 @@ WRITERS = {
     "polars": lambda frame, path: pl.from_pandas(frame).write_parquet(path),
     "polars partitions": lambda frame, path: pl.from_pandas(frame).write_parquet(path, partition_by="city"),
     "polars ipc": lambda frame, path: pl.from_pandas(frame).write_ipc(path, compression="zstd"),
+    "duckdb": write_with_duckdb,
+    "duckdb v2": lambda frame, path: write_with_duckdb(frame, path, "v2"),
 }
 
 
@@ -290,6 +299,31 @@ def test_memory_limit_counts_decoded_values(tmp_path):
     with pytest.raises(subprocess.CalledProcessError) as error:
         run_cli(*train, tmp_path / "one.arrow")
     assert "smaller batches" in error.value.stderr
+
+
+def test_a_highly_compressed_column_with_a_small_dictionary_fits_in_the_memory_limit(tmp_path):
+    rows = np.arange(40_000)
+    table = pa.table({"note": [f"{row:01000}" for row in rows], "x": rows % 2 * 1.0, "label": rows % 2})
+    pq.write_table(table, path := tmp_path / "data.parquet", compression="zstd", write_batch_size=100)
+    chunk = pq.read_metadata(path).row_group(0).column(0)
+    assert chunk.has_dictionary_page
+    assert chunk.total_uncompressed_size > max(40e6, 100 * chunk.total_compressed_size)
+    run_cli("train", "logistic", "--train", path, "--ignore=note", "--epochs=1", "--out", tmp_path / "run")
+    output = run_cli("predict", tmp_path / "run", path, "--id-columns=note", "--memory=30MB")
+    assert [line.split()[0] for line in output.splitlines()] == table["note"].to_pylist()
+
+
+def test_the_advice_about_the_overflowing_deltas_of_duckdb_works(tmp_path):
+    values = np.random.default_rng(0).integers(-(2**31), 2**31, 5000)
+    frame, path = pd.DataFrame({"x": values.astype(np.int32), "label": values > 0}), tmp_path / "data.parquet"
+    write_with_duckdb(frame, path, "v2")
+    with pytest.raises(ValueError, match="PARQUET_VERSION v1, or cast large integers to BIGINT"):
+        dunlin.train("logistic", str(path), epochs=1)
+    expected = dunlin.train("logistic", frame, label="label").predict(frame)
+    assert np.ptp(expected) > 0.5
+    for table, version in [(frame, "v1"), (frame.astype({"x": np.int64}), "v2")]:
+        write_with_duckdb(table, path, version)
+        np.testing.assert_array_equal(dunlin.train("logistic", str(path)).predict(str(path)), expected)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import json
 import pickle
 import subprocess
+import sys
 from pathlib import Path
 
 import dunlin
@@ -54,6 +55,22 @@ def test_run_directory_evaluates_like_the_cli(ratings, model):
     expected = json.loads(cli("eval", "run", "test.csv", "--json"))["metrics"]
     for data in (ratings[700:], tuple(column[700:] for _, column in ratings.items())):
         assert dunlin.load("run").evaluate(data) == pytest.approx(expected)
+
+
+def peak_memory(*arguments):
+    """Returns the peak memory of the CLI. A process inherits its parent's peak, so a small one starts it."""
+    source = "import resource as r, subprocess as s, sys; s.run(sys.argv[1:], check=True, stdout=s.DEVNULL)\n"
+    source += "print(r.getrusage(r.RUSAGE_CHILDREN).ru_maxrss)"
+    return int(subprocess.check_output([sys.executable, "-c", source, "dunlin", *arguments], timeout=120))
+
+
+def test_a_long_list_takes_as_little_memory_in_json_as_in_text(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    items = np.arange(200_000)
+    pd.DataFrame({"user": items % 100, "item": items, "rating": 1 + items % 5}).to_csv("ratings.csv", index=False)
+    train("mf")
+    command = ["recommend", "run", "7", f"--n={len(items)}"]
+    assert peak_memory(*command, "--json") < 1.3 * peak_memory(*command)
 
 
 def test_moved_training_file_must_be_named(ratings):
