@@ -153,7 +153,8 @@ def lora(dropout):
 
 def checkpointed(dropout, reentrant):
     task = gpt2(dropout)
-    task.model.activation_checkpointing_enable({"use_reentrant": reentrant})
+    enable = getattr(task.model, "activation_checkpointing_enable", None) or task.model.gradient_checkpointing_enable
+    enable({"use_reentrant": reentrant})
     return task
 
 
