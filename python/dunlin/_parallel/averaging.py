@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
-from .._tensor_memory import host_buffer
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import buffer_sync, consistency, outer_momentum, state
+from .flat_parameters import FlatParameters, split
 from .group import Group, Header, Options
 from .hooks import Closure, eager
 from .load_detector import LoadDetector
@@ -40,12 +40,13 @@ def check_supported(model: nn.Module, strategy: str) -> None:
 
 
 class Averaging(Strategy):
-    """Passes a flat host copy of the parameters to the engine after every optimizer step."""
+    """Passes a flat copy of the parameters to the engine after every optimizer step."""
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
-        self._views: dict[Slot, Tensor] = {}
-        self._flat = np.empty(0, np.float32)
+        self._flat = FlatParameters([])
+        #: Whether the engine has yet to see the current `_flat`, from which it initializes its state.
+        self._has_new_layout = True
         #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
         self._trained_slots: set[Slot] = set()
         #: On a late joiner: the names of those parameters in the other workers.
@@ -59,6 +60,10 @@ class Averaging(Strategy):
         self._is_between_steps = False
         #: The epochs and learning rates of each optimizer's latest step.
         self._learning_rates = WeakKeyDictionary[Optimizer, tuple[list[Epoch], list[float | None]]]()
+
+    @property
+    def _views(self) -> dict[Slot, Tensor]:
+        return self._flat.views
 
     def snapshot(self) -> state.State:
         return super().snapshot() | {"trained": [slot.name for slot in self._trained_slots]}
@@ -79,9 +84,8 @@ class Averaging(Strategy):
             for slot in self.replica.slots
             if slot.parameter.requires_grad or slot in optimized or slot in self._views
         ]
-        size, has_gpu = sum(slot.parameter.numel() for slot in slots), any(slot.parameter.is_cuda for slot in slots)
-        self._flat = host_buffer([size], torch.float32, for_gpu=has_gpu).zero_().numpy()
-        self._views = _split(torch.from_numpy(self._flat), slots)
+        self._flat = FlatParameters(slots, is_needed_in_every_step=self.options.interval is None)
+        self._has_new_layout = True
 
     def reset(self) -> None:
         """Reset local SGD. All workers must call this at the same step, while their replicas are identical."""
@@ -106,7 +110,7 @@ class Averaging(Strategy):
         return all(slot in self._views for slot in self.replica.slots_of(optimizer) if slot.parameter.requires_grad)
 
     def describe_setup(self) -> list[str]:
-        return [*super().describe_setup(), f"{self._flat.size} trainable values"]
+        return [*super().describe_setup(), f"{self._flat.array.size} trainable values"]
 
     def broadcast_initial_state(self) -> None:
         source, replica = self.group.leader, self.replica
@@ -157,9 +161,14 @@ class Averaging(Strategy):
         self._loads.after_step(self._views, self.steps)
         self._read_parameters()
         tensors = [(slot.parameter.numel(), self._loads.steps_since_load(slot, self.steps + 1)) for slot in self._views]
+        may_average = (self.steps + 1) % (self.options.interval or 1) == 0
+        if may_average:
+            self._flat.to_host()
         with self._communicating():
-            self.group.member.stepped(self._flat, tensors)
-        self._write_parameters()
+            self.group.member.stepped(self._flat.array, tensors)
+        if may_average:
+            self._flat.from_host()
+            self._write_parameters()
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
         if interval := self.options.is_diloco and self.options.interval:
@@ -186,7 +195,7 @@ class Averaging(Strategy):
         self._synchronize_unaveraged()
 
     def trained_values(self) -> dict[Slot, Tensor]:
-        """Return the host copies of the trained parameters, as of the latest step or average."""
+        """Return the copies of the trained parameters, as of the latest step or average."""
         return {slot: view for slot, view in self._views.items() if slot in self._trained_slots}
 
     def parameters(self) -> dict[str, Tensor]:
@@ -208,13 +217,15 @@ class Averaging(Strategy):
             # After a failure, the engine repeats the mean on the workers that have not finished it. The others repeat
             # it with them because it is the first collective of the transaction.
             with self._communicating():
-                mean = self.group.member.mean(self._flat)
+                mean = self.group.member.mean(self._flat.array)
             self.group.refresh()
             datasets = self.datasets.pending(self.sampler.datasets)
             averaged_buffers = self._average_buffers(buffers)
             return mean, averaged_buffers, self.group.gather_headers(datasets=datasets, changed_share=changed_share)
 
-        self._flat[:], averaged_buffers, headers = self.group.transaction(average)
+        self._flat.to_host()
+        self._flat.array[:], averaged_buffers, headers = self.group.transaction(average)
+        self._flat.from_host()
         self.datasets.compare(headers)
         self._warn_about_swaps(headers)
         return averaged_buffers
@@ -312,14 +323,17 @@ class Averaging(Strategy):
         reads_gradients = self.options.strategy == "auto"
         if reads_gradients or not self._has_stepped:
             self._read_parameters()
-        flat = np.zeros(self._flat.size if reads_gradients else 0, np.float32)
-        views = _split(torch.from_numpy(flat), list(self._views) if reads_gradients else [])
+        if self._has_new_layout or not self._has_stepped:
+            self._flat.to_host()
+            self._has_new_layout = False
+        flat = np.zeros(self._flat.array.size if reads_gradients else 0, np.float32)
+        views = split(torch.from_numpy(flat), list(self._views) if reads_gradients else [])
         for slot, view in views.items():
             if slot.parameter.grad is not None:
                 view.copy_(slot.parameter.grad.detach().to_dense())
         # The engine expects a count of samples, which is at least 1 for a batch that is not padding.
         with self._communicating():
-            self.group.member.gradients(self._flat, flat, self.sampler.weight * len(self.sampler.members))
+            self.group.member.gradients(self._flat.array, flat, self.sampler.weight * len(self.sampler.members))
         if self.options.is_diloco and not (self.steps or self._was_reset) and self.group.rank == self.group.leader:
             self._warn_about_missing_momentum(optimizer)
         for slot, view in views.items():
@@ -377,7 +391,7 @@ class Averaging(Strategy):
 
     def _record_outer_momentum(self) -> None:
         if len(flat := torch.from_numpy(self.group.member.outer_momentum())):
-            outer_momentum.record({slot.parameter: part for slot, part in _split(flat, list(self._views)).items()})
+            outer_momentum.record({slot.parameter: part for slot, part in split(flat, list(self._views)).items()})
 
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():
@@ -406,8 +420,3 @@ class Diloco(Averaging):
         super()._prepare(optimizer)
         if self.steps and not self._has_stepped:  # A late joiner has newer momentum than its script has loaded.
             self._record_outer_momentum()
-
-
-def _split(flat: Tensor, slots: list[Slot]) -> dict[Slot, Tensor]:
-    parts = flat.split_with_sizes([slot.parameter.numel() for slot in slots])
-    return {slot: part.view(slot.parameter.shape) for slot, part in zip(slots, parts, strict=True)}

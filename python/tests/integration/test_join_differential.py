@@ -6,12 +6,14 @@ import pickle
 import random
 from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import dunlin
 import pytest
 import torch
 from device import DEVICE
-from join_support import REMOTE, SingleProcess, assert_identical, launch, launcher_rank
+from dunlin._parallel import flat_parameters
+from join_support import REMOTE, SingleProcess, assert_identical, classification, launch, launcher_rank, mlp, sgd, train
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
@@ -180,3 +182,27 @@ def test_random_scripts_match_a_single_process(ranks, address):
 def test_random_scripts_match_ddp():
     cases = [draw_case(seed, against_ddp=True) for seed in range(CASES)]
     compare(cases, launch(run_cases, cases, dunlin.join), launch(run_cases, cases, Ddp)[0])
+
+
+def average_with_the_copy_on(device):
+    """Train through a load, a mean between two averages and a partial last interval, with each kind of local SGD."""
+    states = []
+    with patch.object(flat_parameters, "_gpu_with_room", return_value=device):
+        for strategy, transfer in [("local:3", "f32"), ("local:3", "f16"), ("diloco:3,momentum=0.5", "f32")]:
+            optimizer = sgd(model := mlp())
+            flock = dunlin.join(model, optimizer, strategy, transfer=transfer)
+            states.append(initial := copy.deepcopy(model.state_dict()))
+            for step, batch in enumerate(flock.loader(classification(112), 4)):
+                if step == 7:
+                    model.load_state_dict(initial)
+                train(model, optimizer, [batch])
+                if step == 3:
+                    flock.mean()
+                states.append(copy.deepcopy(model.state_dict()))
+            flock.leave()
+            states.append(model.state_dict())
+    return states
+
+
+def test_local_sgd_gives_the_same_result_if_its_copy_stays_on_the_device():
+    assert_identical([launch(average_with_the_copy_on, device) for device in (None, torch.device(DEVICE))])
