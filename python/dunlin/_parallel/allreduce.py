@@ -65,7 +65,7 @@ class AllReduce(Strategy):
         self._next_check = 0
         self._is_between_steps = False
         self._is_admission_due = False
-        #: On a late joiner: whether its own schedulers have set other hyperparameters than the leader's.
+        #: On a late joiner: whether its script has set other hyperparameters than the leader's.
         self._is_schedule_behind = False
         if options.transfer == "top":
             watch_clipping()
@@ -203,7 +203,7 @@ class AllReduce(Strategy):
             missed_rounds += 1
 
     def _copy_hyperparameters(self, optimizer: Optimizer) -> None:
-        """Give late joiners the leader's hyperparameters, since their learning rate schedulers have missed steps."""
+        """Give late joiners the leader's hyperparameters, which their script may compute from a counter that lags."""
         groups = state.hyperparameters(optimizer)
         leader = self._run_round(_STEP, groups=groups)[0]
         if leader["rank"] != self.group.rank:
@@ -214,8 +214,8 @@ class AllReduce(Strategy):
             self._is_schedule_behind = False
             warnings.warn(
                 f"dunlin.join: all initial processes have failed, so the learning rates now come from flock.rank "
-                f"{self.group.rank}, whose scheduler has missed the steps before it joined. Step the scheduler once "
-                "per epoch, or restart from a checkpoint",
+                f"{self.group.rank}, whose schedule has missed the steps before it joined. Use a scheduler of "
+                "torch.optim.lr_scheduler, or restart from a checkpoint",
                 RuntimeWarning,
                 stacklevel=1,
             )

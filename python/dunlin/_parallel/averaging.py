@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import filterfalse
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -18,7 +19,7 @@ from torch.optim import SGD, Optimizer
 
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
-from . import buffer_sync, consistency, outer_momentum, state
+from . import buffer_sync, consistency, outer_momentum, schedulers, state
 from .flat_parameters import FlatParameters, split
 from .group import Group, Header, Options
 from .hooks import Closure, eager
@@ -37,6 +38,14 @@ def check_supported(model: nn.Module, strategy: str) -> None:
                 f"join: parameter {name} is {parameter.dtype}, but strategy {strategy!r} needs torch.float32; "
                 "use strategy='allreduce', or float32 parameters with torch.autocast"
             )
+
+
+class _Rates(NamedTuple):
+    """The learning rates of an optimizer step."""
+
+    values: list[float | None]
+    epochs: list[Epoch]
+    positions: dict[schedulers.Scheduler, int]
 
 
 class Averaging(Strategy):
@@ -58,8 +67,8 @@ class Averaging(Strategy):
         self._was_reset = False
         self._weight_copies = WeightCopyCheck(group, options.strategy)
         self._is_between_steps = False
-        #: The epochs and learning rates of each optimizer's latest step.
-        self._learning_rates = WeakKeyDictionary[Optimizer, tuple[list[Epoch], list[float | None]]]()
+        #: The learning rates of each optimizer's latest step.
+        self._learning_rates = WeakKeyDictionary[Optimizer, _Rates]()
 
     @property
     def _views(self) -> dict[Slot, Tensor]:
@@ -234,7 +243,7 @@ class Averaging(Strategy):
         """Copy the leader's frozen parameters, and warn if those or the learning rates differ."""
         frozen = {slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots}
         latest = self._learning_rates
-        rates = {key: latest[each][1] for key, each in self.replica.optimizers.items() if each in latest}
+        rates = {key: latest[each].values for key, each in self.replica.optimizers.items() if each in latest}
         fields = {"steps": self.steps, "rates": rates, **buffer_sync.describe(frozen)}
 
         def broadcast() -> tuple[list[Header], Callable[[], None]]:
@@ -351,11 +360,29 @@ class Averaging(Strategy):
                     f"{self.options.strategy!r} does not support; give it to the optimizer from the start, as "
                     "float32, or use strategy='allreduce'"
                 )
+        self._check_learning_rates(optimizer)
+
+    def _check_learning_rates(self, optimizer: Optimizer) -> None:
+        """Fail a late joiner whose rates change within an epoch, unless they follow those of the other workers."""
         rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
-        epochs, previous_rates = self._learning_rates.get(optimizer, ([], rates))
-        if self.group.rank in self.group.late_joiners and epochs == self.sampler.current and previous_rates != rates:
-            self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
-        self._learning_rates[optimizer] = (self.sampler.current, rates)
+        previous = self._learning_rates.get(optimizer)
+        positions = schedulers.positions(self.copied_schedulers, optimizer)
+        self._learning_rates[optimizer] = _Rates(rates, self.sampler.current, positions)
+        if self.group.rank not in self.group.late_joiners or previous is None:
+            return
+        if previous.epochs != self.sampler.current or previous.values == rates:
+            return
+        # An asynchronous worker skips the rest of the epoch in which it joins.
+        if not self.options.splits_batches:
+            self.group.fail(
+                f"a process that joins late does not support per-batch schedulers under {self.options.strategy!r}; "
+                "step the scheduler once per epoch, or use 'allreduce', 'local' or 'diloco'"
+            )
+        if not schedulers.has_advanced_to(rates, previous.positions):
+            self.group.fail(
+                "this process joined late, so the learning rates that the script computes for each batch lag. Use a "
+                "scheduler of torch.optim.lr_scheduler, such as LambdaLR, and call its step() without an argument"
+            )
 
     def _detect_loads(self) -> None:
         if self.options.averages_changes:

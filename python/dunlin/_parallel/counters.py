@@ -12,7 +12,6 @@ from types import FrameType
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import lr_scheduler
 
 from .._references import NAMESPACES, Named, is_library, package_of
 from .loops import loop_variables
@@ -39,9 +38,6 @@ def find_numbers(replica: Replica) -> Numbers:
             # Each type has its own limit, so that a table of floats does not hide a counter.
             for kind in (int, float):
                 found += islice((item for item in _numbers(name, value) if type(item[1]) is kind), _MAX_ITEMS)
-            # A scheduler's count matters only to a script that reads it, because its rates are copied.
-            if "last_epoch" in frame.f_code.co_names and type(value).__module__ == lr_scheduler.__name__:
-                found += _numbers(f"{name}.last_epoch", vars(value).get("last_epoch"))
         found += [(name, _UNASSIGNED) for name in loop_variables(frame.f_code) if name not in frame.f_locals]
     for name, module in replica.modules().items():
         # A script also sets the attributes of a library's modules, such as the rate of a dropout layer.

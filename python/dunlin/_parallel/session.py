@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from .._stdio import flush_or_discard
 from .._torch_state import dumps, loads
-from . import averaging, consistency, counters, dataset_summary, loops, outside_modules, replica, state
+from . import averaging, consistency, counters, dataset_summary, loops, outside_modules, replica, schedulers, state
 from .allreduce import AllReduce
 from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
@@ -247,6 +247,7 @@ class Session:
             ambiguous = state.load_training_state(self.replica, objects, snapshot)
         except ValueError as error:
             strategy.group.fail(str(error))
+        strategy.copied_schedulers = schedulers.load_states(self.replica, objects.schedulers, snapshot["schedulers"])
         if ambiguous:
             strategy.group.warn_once("optimizers", _AMBIGUOUS_OPTIMIZERS.format(type(ambiguous[0]).__name__))
         outside = outside_modules.summarize(self.replica, objects.modules)
@@ -358,6 +359,7 @@ class Session:
             "cursors": {tuple(key): vars(cursor) for key, cursor in cursors.items()},
             "datasets": self.sampler.datasets,
             "outside": outside_modules.summarize(self.replica, objects.modules),
+            "schedulers": schedulers.states(self.replica, objects.schedulers),
             "numbers": counters.find_numbers(self.replica),
             "counts": [self._strategy.steps, self.sampler.batches, *delivered],
         }

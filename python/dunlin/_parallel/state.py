@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import Optimizer, lr_scheduler
 
 from .._optimizer_state import load_exactly, match_by_name, names_by_group
 from .counters import find_path
@@ -25,15 +25,21 @@ class ScriptObjects(NamedTuple):
     modules: list[nn.Module]
     optimizers: list[Optimizer]
     scalers: list[Any]
+    schedulers: list[Any]
 
 
 def find_script_objects() -> ScriptObjects:
     """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo first starts."""
     gc.collect()
-    kinds = (nn.Module, Optimizer, getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler))
+    scaler_type = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
+    scheduler_types = getattr(lr_scheduler, "LRScheduler", lr_scheduler._LRScheduler), lr_scheduler.ReduceLROnPlateau
+    kinds: tuple[Any, ...] = (nn.Module, Optimizer, scaler_type, scheduler_types)
     found = [each for each in gc.get_objects() if issubclass(type(each), kinds)]
-    modules, optimizers, scalers = ([each for each in found if issubclass(type(each), kind)] for kind in kinds)
-    return ScriptObjects(modules, optimizers, [scaler for scaler in scalers if scaler.is_enabled()])
+    modules, optimizers, scalers, schedulers = (
+        [each for each in found if issubclass(type(each), kind)] for kind in kinds
+    )
+    schedulers = [each for each in schedulers if hasattr(getattr(each, "optimizer", None), "param_groups")]
+    return ScriptObjects(modules, optimizers, [scaler for scaler in scalers if scaler.is_enabled()], schedulers)
 
 
 def model_state(replica: Replica) -> State:
@@ -119,6 +125,13 @@ def _names(replica: Replica, optimizer: Optimizer) -> list[list[str]]:
     return names_by_group(optimizer, {slot.parameter: slot.name for slot in replica.slots})
 
 
+def as_number(value: object) -> Any:
+    """Return a scalar of Python, NumPy or PyTorch as one of Python, and ``None`` for anything else."""
+    if isinstance(value, Tensor | np.generic) and value.ndim == 0:
+        return value.item()
+    return value if isinstance(value, int | float) else None
+
+
 def hyperparameters(optimizer: Optimizer) -> list[State]:
     """Return the numeric settings of each parameter group, in a form that JSON can represent."""
 
@@ -126,9 +139,7 @@ def hyperparameters(optimizer: Optimizer) -> list[State]:
         if isinstance(value, tuple):
             items = [to_json(item) for item in value]
             return None if None in items else items
-        if isinstance(value, Tensor | np.generic) and value.ndim == 0:
-            return value.item()
-        return value if isinstance(value, int | float) else None
+        return as_number(value)
 
     return [
         {key: number for key, value in group.items() if (number := to_json(value)) is not None}

@@ -14,6 +14,7 @@ from .group import Group, Options
 from .hooks import Closure
 from .replica import Replica
 from .sampler import Epoch, Sampler
+from .schedulers import Scheduler
 from .state import State
 
 
@@ -29,6 +30,8 @@ class Strategy(ABC):
         self.is_catching_up = False
         #: Whether the others have continued without this worker, which rejoins before its next batch.
         self.is_evicted = False
+        #: On a late joiner: the learning rate schedulers that have received the positions of the others.
+        self.copied_schedulers: list[Scheduler] = []
 
     @property
     def size(self) -> int:

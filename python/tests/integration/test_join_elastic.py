@@ -28,6 +28,7 @@ from join_support import (
 )
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.optim import lr_scheduler
 
 SAMPLES, EPOCHS = 403, 6
 
@@ -114,10 +115,10 @@ def scheduled_training(model):
     return optimizers, step
 
 
-def with_scheduler(log, strategy="allreduce"):
+def with_scheduler(log):
     model = mlp()
     optimizers, step = scheduled_training(model)
-    flock = dunlin.join(model, optimizers[0], strategy)
+    flock = dunlin.join(model, optimizers[0])
     loader = flock.loader(classification(), 12 // flock.size)
     next(iter(loader))  # As in scripts that plot a first batch.
     seen = {}
@@ -150,10 +151,84 @@ def test_a_late_joiner_with_a_per_batch_scheduler_matches_a_single_process(tmp_p
     torch.testing.assert_close(states[0], model.state_dict())
 
 
-def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path):
-    first, late = launch(with_scheduler, tmp_path / "log", "allreduce:every=2", replace=True, may_fail=True)
-    assert isinstance(first, tuple)
-    assert "per-batch schedulers" in late
+def per_batch_schedules():
+    """Return functions that create the schedulers of an optimizer, and return a function that steps them."""
+
+    def linear(optimizer, *arguments):
+        return lr_scheduler.LinearLR(optimizer, *arguments)
+
+    def in_sequence(optimizer):
+        parts = [linear(optimizer, 0.1, 1, 5), linear(optimizer, 1, 0.5, 20), linear(optimizer, 0.5, 0.1, 20)]
+        return lr_scheduler.SequentialLR(optimizer, parts, [5, 25]).step
+
+    def chained(optimizer):
+        parts = [linear(optimizer, 0.1, 1, 20), lr_scheduler.ExponentialLR(optimizer, 0.99)]
+        return lr_scheduler.ChainedScheduler(parts).step
+
+    return [
+        in_sequence,
+        chained,
+        lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: np.cos(step / 50)).step,
+        lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=100).step,
+        lambda optimizer: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 3, 2).step,
+    ]
+
+
+def rates_with_a_replacement(strategy, schedule):
+    """Return the learning rates and momentums of all steps, with an optimizer for each schedule."""
+    model = mlp(nn.Linear(16, 16), nn.Linear(16, 16))
+    parameters = list(model.parameters())
+    optimizers = [torch.optim.SGD([parameter], 0.01, 0.5) for parameter in parameters[:7]]
+    flock = dunlin.join(model, optimizers[0], strategy)
+    plateau = lr_scheduler.ReduceLROnPlateau(optimizers[5], patience=1)
+    plain = lr_scheduler.ExponentialLR(optimizers[6], 0.99)
+    steps = [make(optimizer) for make, optimizer in zip(per_batch_schedules(), optimizers, strict=False)]
+    loader, rates = flock.loader(classification(48), 2), []
+    for epoch in range(4):
+        loss = 0.0  # A replacement skips the first epoch, and would remember this as its best loss.
+        for points, labels, _ in loader:
+            if len(rates) == 16:
+                await_all_ranks()
+                if flock.rank == 1:
+                    die()
+            await_joiner(flock, 2)
+            model.zero_grad()
+            cross_entropy(model(points), labels).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+            rates.append([[each.param_groups[0][key] for key in ("lr", "momentum")] for each in optimizers])
+            for step in steps if schedule == "schedulers" else []:
+                step()
+            if schedule == "argument":
+                plain.step(len(rates))
+            if schedule == "by hand":
+                plain.step()
+                optimizers[6].param_groups[0]["lr"] = 0.1 / len(rates)
+            loss = 10.0 - epoch
+        plateau.step(loss)
+    flock.leave()
+    return np.array(rates)
+
+
+@pytest.mark.parametrize("strategy", ["local:7", "diloco:7,momentum=0.5", "gossip:pairs"])
+def test_a_replacement_follows_the_schedulers_of_the_others(strategy):
+    first, late = launch(rates_with_a_replacement, strategy, "schedulers", replace=True)
+    assert 24 <= len(late) < len(first)
+    np.testing.assert_array_equal(late, first[-len(late) :])
+
+
+@pytest.mark.parametrize(
+    ("strategy", "schedule", "error"),
+    [
+        ("local:7", "argument", "without an argument"),
+        ("local:7", "by hand", "such as LambdaLR"),
+        ("easgd:7", "schedulers", "once per epoch"),
+    ],
+)
+def test_a_replacement_rejects_learning_rates_that_would_lag(strategy, schedule, error):
+    first, late = launch(rates_with_a_replacement, strategy, schedule, replace=True, may_fail=True)
+    assert isinstance(first, np.ndarray)
+    assert error in late
 
 
 def alternate_optimizers():

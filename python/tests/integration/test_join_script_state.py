@@ -158,8 +158,8 @@ def train_with_indirect_counters():
     return [message.split(": ")[2].split(". ")[0] for message in messages if "counters lag" in message]
 
 
-def test_a_replacement_finds_counters_in_lists_tensors_and_schedulers():
-    counters = "scheduler.last_epoch, ticks, trainer.callbacks[0].step"
+def test_a_replacement_finds_counters_in_lists_and_tensors_but_not_in_schedulers():
+    counters = "ticks, trainer.callbacks[0].step"
     assert launch(train_with_indirect_counters, replace=True) == [[], [counters]]
 
 

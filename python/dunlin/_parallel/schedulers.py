@@ -1,0 +1,74 @@
+"""Copies the positions of PyTorch's learning rate schedulers to a late joiner, whose loops have skipped steps."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from torch.optim import Optimizer
+
+from .counters import find_path
+from .replica import Replica
+from .state import State, as_number
+
+#: A subclass of ``LRScheduler``, or before PyTorch 2.2 a ``ReduceLROnPlateau``.
+Scheduler = Any
+
+
+def states(replica: Replica, schedulers: list[Scheduler]) -> State:
+    """Return the numeric attributes of the `schedulers` that belong to the joined models."""
+    return {key: _numbers(scheduler) for key, scheduler in _by_key(replica, schedulers).items()}
+
+
+def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> list[Scheduler]:
+    """Load the result of `states`, and return the schedulers that it has."""
+    loaded = {key: scheduler for key, scheduler in _by_key(replica, schedulers).items() if key in saved}
+    for key, scheduler in loaded.items():
+        own = _numbers(scheduler)
+        # Settings keep their types, such as tensors.
+        vars(scheduler).update({name: value for name, value in saved[key].items() if own.get(name) != value})
+    return list(loaded.values())
+
+
+def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> dict[Scheduler, int]:
+    """Return the step count of each of the `schedulers` of `optimizer`."""
+    return {each: each.last_epoch for each in schedulers if each.optimizer is optimizer and hasattr(each, "last_epoch")}
+
+
+def has_advanced_to(rates: list[float | None], earlier: dict[Scheduler, int]) -> bool:
+    """Return whether a scheduler has set these `rates` by advancing from its `earlier` position."""
+    return any(each.last_epoch > earlier[each] and _numbers(each).get("_last_lr") == rates for each in earlier)
+
+
+def _by_key(replica: Replica, schedulers: list[Scheduler]) -> dict[str, Scheduler]:
+    """Name the schedulers alike in all processes. Those that nothing tells apart are left out."""
+    parts = {part for scheduler in schedulers for part in _parts(scheduler)}
+    keys = {
+        each: f"{type(each).__name__} of {replica.optimizer_key(each.optimizer)}"
+        for each in schedulers
+        if each not in parts and replica.slots_of(each.optimizer)
+    }
+    counts = Counter(keys.values())
+    keys = {each: f"{key} in {find_path(each)}" if counts[key] > 1 else key for each, key in keys.items()}
+    counts = Counter(keys.values())
+    return {
+        f"{key}, part {index}": part
+        for each, key in keys.items()
+        if counts[key] == 1
+        for index, part in enumerate([each, *_parts(each)])
+    }
+
+
+def _parts(scheduler: Scheduler) -> list[Scheduler]:
+    """Return the schedulers within a ``SequentialLR`` or a ``ChainedScheduler``, at any depth."""
+    return [part for inner in getattr(scheduler, "_schedulers", []) for part in [inner, *_parts(inner)]]
+
+
+def _numbers(scheduler: Scheduler) -> State:
+    found = {}
+    for name, value in vars(scheduler).items():
+        numbers = [as_number(item) for item in (value if type(value) is list else [value])]
+        if None not in numbers:
+            found[name] = numbers if type(value) is list else numbers[0]
+    return found
