@@ -89,7 +89,7 @@ pub(crate) struct BatchFile<'a> {
     pub(crate) name: &'a str,
     size: u64,
     contents: Contents,
-    checks: FileChecks<'a>,
+    pub(super) checks: FileChecks<'a>,
 }
 
 enum Contents {

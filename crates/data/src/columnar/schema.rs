@@ -50,16 +50,16 @@ pub(crate) enum FieldKind {
 }
 
 /// A column of a dataset.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Field {
     pub(crate) name: String,
     pub(crate) value_type: Type,
     pub(crate) kind: FieldKind,
     /// Whether `--ignore` names the column.
     pub(crate) is_ignored: bool,
-    /// Whether the first file stores the values as floats of at most 32 bits.
+    /// Whether the first file with values stores them as floats of at most 32 bits.
     pub(crate) is_single_precision: bool,
-    /// Whether the first file declares its numbers to be categories, as pandas does for the type `category`.
+    /// Whether that file declares its numbers to be categories, as pandas does for the type `category`.
     pub(crate) is_categorical: bool,
     /// Whether the source declares the values as text. In a DataFrame, they may still be parsed as numbers.
     pub(crate) is_declared_text: bool,
@@ -96,6 +96,32 @@ impl Field {
         }
     }
 
+    /// Sets the properties besides `value_type` that follow from the way in which a file has `stored` the column.
+    fn set_storage(&mut self, stored: &ArrowField) {
+        let (data_type, formatted_type) =
+            (stored.data_type(), stored.metadata().get(Reader::FORMATTED_COLUMN_KEY));
+        self.is_single_precision = is_single_precision(data_type);
+        self.is_declared_text = scalar_type(data_type) == Some(Type::Text) && formatted_type.is_none();
+        self.has_formatted_durations = formatted_type.is_some_and(|name| name == Reader::FORMATTED_DURATIONS);
+        self.is_categorical = matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
+    }
+
+    /// Returns this column with the type under which a later file has `stored` it, unless that is not scalar.
+    pub(super) fn with_type_of(&self, stored: &ArrowField) -> Option<Field> {
+        let mut field = Field { value_type: column_type(stored, false)?, ..self.clone() };
+        field.set_storage(stored);
+        Some(field)
+    }
+
+    /// Returns whether the type under which a later file has `stored` this column would give other features.
+    pub(super) fn may_misread(&self, stored: &ArrowField) -> bool {
+        self.with_type_of(stored).is_some_and(|other| {
+            other.value_type != Type::Unknown
+                && (other.is_declared_text, other.is_categorical)
+                    != (self.is_declared_text, self.is_categorical)
+        })
+    }
+
     /// Returns the fields of a column of lists or vectors of this `data_type`, given the `length` of its first value.
     fn with_length(mut self, length: Option<usize>, format: Format, data_type: &DataType) -> Vec<Field> {
         self.is_single_precision = is_single_precision(data_type);
@@ -127,14 +153,19 @@ impl Field {
     /// Returns the fields that replace this one, which has had no values, if the column at this `position` of a later `file`
     /// has a list or a vector.
     pub(super) fn with_length_in(
-        self,
+        mut self,
         (file, range): (&BatchFile, &FileRange),
         position: usize,
         format: Format,
     ) -> Result<Vec<Field>> {
-        let data_type = file.schema().field(position).data_type();
-        let length = if has_vectors(data_type) { first_length(file, range, position)? } else { None };
-        Ok(if length.is_some() { self.with_length(length, format, data_type) } else { vec![self] })
+        let stored = file.schema().field(position);
+        let length =
+            if has_vectors(stored.data_type()) { first_length(file, range, position)? } else { None };
+        if length.is_none() {
+            return Ok(vec![self]);
+        }
+        self.set_storage(stored);
+        Ok(self.with_length(length, format, stored.data_type()))
     }
 
     /// Describes the values of the column, for a message.
@@ -287,21 +318,17 @@ fn training_list_lengths(reader: Reader<'_>) -> HashMap<&str, usize> {
     lengths
 }
 
-/// Returns the types of those `columns` that are scalar and have a value in the first batch of `file`. Reading the rows
-/// reports any damage.
-pub(super) fn types_with_values(
+/// Returns those `columns` that have a value in the first batch of `file`. Reading the rows reports any damage.
+pub(super) fn starting_with_values(
     file: &BatchFile,
     range: &FileRange,
     columns: &HashSet<Key>,
-) -> HashMap<Key, Type> {
+) -> HashSet<Key> {
     let (keys, positions): (Vec<Key>, Vec<usize>) =
         keys(file.schema()).into_iter().filter(|(key, _)| columns.contains(key)).unzip();
     let batch = file.batches(&(0..range.size), &positions, ReadMode::FirstRows).next().and_then(Result::ok);
-    let arrays = keys.into_iter().zip(&positions).zip(batch.iter().flat_map(|batch| batch.columns()));
-    let with_values = arrays.filter(|(_, array)| array.logical_null_count() < array.len());
-    with_values
-        .filter_map(|((key, position), _)| Some((key, column_type(file.schema().field(*position), false)?)))
-        .collect()
+    let arrays = keys.into_iter().zip(batch.iter().flat_map(|batch| batch.columns()));
+    arrays.filter(|(_, array)| array.logical_null_count() < array.len()).map(|(key, _)| key).collect()
 }
 
 /// Returns the format and the columns of the dataset `source`, whose first file with rows is `file`.
@@ -341,8 +368,7 @@ pub(super) fn describe(
     let (mut fields, training_lengths) = (Vec::new(), training_list_lengths(reader));
     for (key, position) in keys {
         let stored = schema.field(position);
-        let (data_type, formatted_type) =
-            (stored.data_type(), stored.metadata().get(Reader::FORMATTED_COLUMN_KEY));
+        let data_type = stored.data_type();
         let kind = if index.contains(&key.0) && !is_legacy {
             FieldKind::Index
         } else if stored_keys.contains(&key.0) {
@@ -355,12 +381,8 @@ pub(super) fn describe(
         let value_type = column_type(stored, is_legacy)
             .map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
         let mut field = new_field(key, value_type.unwrap_or_else(unsupported), kind);
-        field.is_single_precision = is_single_precision(data_type);
-        field.is_declared_text = scalar_type(data_type) == Some(Type::Text) && formatted_type.is_none();
-        field.has_formatted_durations =
-            formatted_type.is_some_and(|name| name == Reader::FORMATTED_DURATIONS);
-        field.is_categorical =
-            !is_legacy && matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
+        field.set_storage(stored);
+        field.is_categorical &= !is_legacy;
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())
             || is_legacy && format == Format::Csv && reader.options.ignore.contains(&field.name)
         {

@@ -83,6 +83,8 @@ pub(crate) struct Table<'a> {
     is_optional_role: Box<dyn Fn(&str) -> bool>,
     memory_budget: Option<MemoryBudget>,
     legacy_rules: bool,
+    /// The columns of training data that had no values when the search for their types gave up.
+    untyped: HashSet<Key>,
     /// The warnings about the rows that this rank has read.
     warnings: RefCell<FileWarnings>,
 }
@@ -136,8 +138,11 @@ impl<'a> Table<'a> {
             None if reader.empty_data().is_some() => find_columns(false)?,
             found => found,
         };
-        let ColumnSearch { first_file: file, format, fields, .. } =
+        let ColumnSearch { first_file: file, format, fields, mut untyped, searched_files } =
             found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
+        if searched_files < MAX_FILES_FOR_TYPES || !reader.is_training() {
+            untyped.clear();
+        }
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
         // New data may lack ignored columns, and under the legacy rules `fields` does.
         let ignored = if allows_more_columns { &[][..] } else { &reader.options.ignore };
@@ -153,6 +158,7 @@ impl<'a> Table<'a> {
             is_optional_role: Box::new(|_| false),
             memory_budget,
             legacy_rules: reader.legacy_rules,
+            untyped,
             warnings: RefCell::default(),
         })
     }
@@ -329,6 +335,9 @@ impl<'a> Table<'a> {
                     (Some(column), _) => {
                         let stored = file.schema().field(*column);
                         if field.accepts(stored, self.legacy_rules) {
+                            if self.untyped.contains(&field.key) && field.may_misread(stored) {
+                                file.checks.report_late_type(stored, MAX_FILES_FOR_TYPES);
+                            }
                             projection.push(*column);
                             Source::Column(*column)
                         } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
@@ -357,7 +366,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// The search for the columns' types. A scalar column gets the type that it has in the first file that starts with
+/// The search for the columns' types. A scalar column gets the type that it has in the first file with
 /// values in it. For a column without values, pandas and other writers can only guess the type.
 /// Lists and vectors get their length from the first file that has any.
 #[derive(Serialize, Deserialize)]
@@ -378,25 +387,34 @@ impl ColumnSearch {
 
     /// Searches the next `file`, and breaks if it is the last one to search.
     fn add_types(&mut self, file: &BatchFile, range: &FileRange) -> Result<ControlFlow<()>> {
-        let types = schema::types_with_values(file, range, &self.untyped);
+        let starting_with_values = schema::starting_with_values(file, range, &self.untyped);
         let positions: HashMap<Key, usize> = schema::keys(file.schema()).into_iter().collect();
-        for mut field in std::mem::take(&mut self.fields) {
-            let is_untyped = self.untyped.contains(&field.key) && !types.contains_key(&field.key);
-            if let Some(value_type) = types.get(&field.key) {
-                field.value_type = value_type.clone();
-            }
+        let mut untyped = std::mem::take(&mut self.untyped);
+        for field in std::mem::take(&mut self.fields) {
+            let Some(&position) = positions.get(&field.key) else {
+                self.fields.push(field);
+                continue;
+            };
+            let (stored, is_untyped) = (file.schema().field(position), untyped.contains(&field.key));
+            // Later batches are read only if they can change the type.
+            let has_values = |typed: &Field| {
+                starting_with_values.contains(&field.key)
+                    || *typed != field
+                        && typed.value_type != Type::Unknown
+                        && file.has_only_nulls(&(0..range.size), position).is_ok_and(|only_nulls| !only_nulls)
+            };
             // PyArrow gives a column of only nulls a scalar type.
             let may_be_list = field.lacks_length() || (is_untyped && self.format == Format::Csv);
-            match positions.get(&field.key).filter(|_| self.searched_files > 0 && may_be_list) {
-                Some(position) => {
-                    self.fields.extend(field.with_length_in((file, range), *position, self.format)?)
-                }
-                None => self.fields.push(field),
+            if let Some(typed) = is_untyped.then(|| field.with_type_of(stored)).flatten().filter(has_values) {
+                untyped.remove(&typed.key);
+                self.fields.push(typed);
+            } else if self.searched_files > 0 && may_be_list {
+                self.fields.extend(field.with_length_in((file, range), position, self.format)?);
+            } else {
+                self.fields.push(field);
             }
         }
-        self.untyped = scalar_columns(&self.fields)
-            .filter(|key| self.untyped.contains(key) && !types.contains_key(key))
-            .collect();
+        self.untyped = scalar_columns(&self.fields).filter(|key| untyped.contains(key)).collect();
         self.searched_files += 1;
         let has_all_types = self.untyped.is_empty() && !self.fields.iter().any(Field::lacks_length);
         let is_done = has_all_types || self.searched_files >= MAX_FILES_FOR_TYPES;

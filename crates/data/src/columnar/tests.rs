@@ -480,6 +480,48 @@ fn large_parquet_pages_count_toward_the_memory_budget() {
 }
 
 #[test]
+fn columns_are_categories_or_numbers_as_in_the_first_part_with_values() {
+    const LEADING_NULLS: usize = 10_000;
+    let values = |nulls: usize| std::iter::repeat_n(None, nulls).chain([10, 20, 30, 10, 20, 30].map(Some));
+    let numbers = |nulls| Arc::new(values(nulls).collect::<Int64Array>()) as ArrayRef;
+    let digits = |nulls| {
+        Arc::new(values(nulls).map(|x| x.map(|x| x.to_string())).collect::<StringArray>()) as ArrayRef
+    };
+    let codes = |nulls| {
+        let keys: Int32Array = values(nulls).map(|x| x.map(|x| x as i32 / 10 - 1)).collect();
+        Arc::new(DictionaryArray::new(keys, integers(&[10, 20, 30]))) as ArrayRef
+    };
+    let options = ReadOptions {
+        missing: Missing::Drop,
+        categorical: vec!["auto".into()],
+        label: Some("y".into()),
+        ..one_block()
+    };
+    let read = |null_type: &arrow_schema::DataType, null_parts: usize, x: &ArrayRef| {
+        let directory = TestDir::new();
+        for (part, x) in
+            std::iter::repeat_n(new_null_array(null_type, 1), null_parts).chain([x.clone()]).enumerate()
+        {
+            let columns = vec![("x", x.clone()), ("y", integers(&vec![1; x.len()]))];
+            directory.write(&format!("{part:03}"), &encode(columns, 0, LEADING_NULLS));
+        }
+        let (data, notes) = read_with_notes(&directory.path(""), &options, None).unwrap();
+        (data.shape.columns, format!("{notes:?}").contains("no values in the first 64 files"))
+    };
+    let null = arrow_schema::DataType::Null;
+    for nulls in [0, LEADING_NULLS] {
+        let columns = [(numbers(nulls), 1), (digits(nulls), 3), (codes(nulls), 3)];
+        for (x, features) in &columns {
+            for null_type in columns.iter().map(|(other, _)| other.data_type()).chain([&null]) {
+                assert_eq!(read(null_type, 2, x), (*features, false), "{null_type} before {}", x.data_type());
+            }
+            assert_eq!(read(&null, 70, x).1, *features > 1);
+        }
+    }
+    assert_eq!(read(codes(0).data_type(), 1, &lists(&[&[2.0, 3.0], &[4.0, 5.0]])), (2, false));
+}
+
+#[test]
 fn lists_get_their_length_from_the_first_part_that_has_any() {
     let (directory, options) = (TestDir::new(), ReadOptions { missing: Missing::Drop, ..dense() });
     for first_type in [lists(&[]).data_type(), &arrow_schema::DataType::Null] {

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 enum Problem {
     ContradictsDirectory,
     LosesNanoseconds,
+    HasLateType,
 }
 
 /// The warning about the first file with each problem in each column.
@@ -88,6 +89,19 @@ impl<'a> FileChecks<'a> {
                  become equal; write them as INT64 timestamps or as text",
                 self.file,
                 field.name()
+            )
+        });
+    }
+
+    /// Reports that this file's type of a column does not count, because it follows the `searched_files`.
+    pub(super) fn report_late_type(&self, field: &Field, searched_files: usize) {
+        self.report(field, Problem::HasLateType, || {
+            format!(
+                "column {:?} has no values in the first {searched_files} files, so its type in {} ({}) does not decide \
+                 whether it has numbers or categories; rename a file with values so that it comes first",
+                field.name(),
+                self.file,
+                field.data_type()
             )
         });
     }
