@@ -3,7 +3,8 @@
 usage: python gpu.py plain [--deterministic]
        python gpu.py spot [--inexact]
        dunlin spot run --workers N -- python gpu.py spot [--leader-copy yes|no] [--data-plane NAME]
-       dunlin run -n 2 gpu.py join|ddp
+       dunlin run -n 2 gpu.py join [--strategy NAME]
+       dunlin run -n 2 [--strategy NAME] gpu.py ddp
 
 Every mode takes the same steps, with AdamW, gradient clipping and bfloat16 autocast. It prints the median step time,
 the time until the first update, the peak GPU memory and the last loss. All processes may share one GPU. Needs
@@ -33,14 +34,14 @@ BATCH, MICRO_BATCHES, TOKENS, RATE = 32, 4, 1024, 1e-4
 WARMUP_STEPS = 3
 
 
-def train_in_a_loop(mode: str, model: nn.Module, tokens: Tensor, mark: Callable[[int], float]) -> float:
+def train_in_a_loop(args: argparse.Namespace, model: nn.Module, tokens: Tensor, mark: Callable[[int], float]) -> float:
     """Trains with gradient accumulation, alone or data-parallel. Returns this process's last loss."""
     rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
     no_sync: Callable[[], Any] = nullcontext
-    if mode == "join":
-        no_sync = dunlin.join(model, optimizer).no_sync
-    elif mode == "ddp":
+    if args.mode == "join":
+        no_sync = dunlin.join(model, optimizer, args.strategy).no_sync
+    elif args.mode == "ddp":
         torch.distributed.init_process_group("gloo")
         model = nn.parallel.DistributedDataParallel(model)
         no_sync = model.no_sync
@@ -96,6 +97,7 @@ def main() -> None:
     parser.add_argument("--inexact", action="store_true", help="pass exact=False")
     parser.add_argument("--leader-copy", choices=["yes", "no"])
     parser.add_argument("--data-plane", default="dunlin")
+    parser.add_argument("--strategy", default="allreduce", help="the strategy of dunlin.join")
     args = parser.parse_args()
     if args.deterministic:
         os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
@@ -117,7 +119,7 @@ def main() -> None:
     if args.mode == "spot":
         loss = train_with_spot(args, model, tokens, mark)
     else:
-        loss = train_in_a_loop(args.mode, model, tokens, mark)
+        loss = train_in_a_loop(args, model, tokens, mark)
     if os.environ.get("RANK", "0") == "0":
         step_ms = 1000 * median(end - begin for begin, end in pairwise(list(times.values())[WARMUP_STEPS:]))
         memory, startup = torch.cuda.max_memory_allocated() / 2**30, times[0] - start
