@@ -12,6 +12,7 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from math import isnan
 from typing import Any
 
@@ -20,6 +21,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._checksum import checksum
+from .._deterministic_mode import deterministic_mode
 from .._torch_state import dumps, loads
 from . import buffer_sync, consistency, gradients, state
 from .clipping import watch_clipping
@@ -67,6 +69,8 @@ class AllReduce(Strategy):
         self._is_admission_due = False
         #: On a late joiner: whether its script has set other hyperparameters than the leader's.
         self._is_schedule_behind = False
+        #: Restores the script's choice of kernels after an optimizer step.
+        self._step_settings = ExitStack()
         if options.transfer == "top":
             watch_clipping()
 
@@ -112,6 +116,7 @@ class AllReduce(Strategy):
 
     def begin_backward(self) -> None:
         self._finish_overlap()  # The previous pass may have raised.
+        self._step_settings.close()  # So may the previous step.
         self._order, self._accumulated = [], []
         for slot in self.replica.slots:
             slot.feedback.undo_if_discarded(slot.parameter.grad)
@@ -169,18 +174,19 @@ class AllReduce(Strategy):
         if self.group.late_joiners.intersection(self.group.participants):
             self._copy_hyperparameters(optimizer)
         if closure is None:
-            self._average_remaining(optimizer)
+            self._prepare_update(optimizer)
             return None
 
         def global_closure() -> Any:
             self._closure_weights.clear()
             loss = closure()
-            self._average_remaining(optimizer)
+            self._prepare_update(optimizer)
             return self._average_loss(loss, self._loss_weight(optimizer))
 
         return eager(global_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self._step_settings.close()
         self.steps += 1
         self._is_between_steps = True
         for slot in self.replica.slots_of(optimizer):
@@ -247,6 +253,17 @@ class AllReduce(Strategy):
         for slot, gradient in adopted.items():
             _record_local(slot, _overwrite_gradient(slot, weighted[slot]) if slot in weighted else gradient)
         return list(adopted)
+
+    def _prepare_update(self, optimizer: Optimizer) -> None:
+        """Ensure that `optimizer` makes the same update in all workers."""
+        self._average_remaining(optimizer)
+        slots = self.replica.slots_of(optimizer)
+        # The sparse momentum of SGD repeats indices, whose values a GPU would add in an arbitrary order.
+        is_unordered = any(
+            slot.parameter.is_cuda and getattr(slot.parameter.grad, "is_sparse", False) for slot in slots
+        )
+        if is_unordered and not torch.are_deterministic_algorithms_enabled():
+            self._step_settings.enter_context(deterministic_mode(is_strict=False))
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import torch
 
+from .._deterministic_mode import deterministic_mode
 from .model import Model
 from .nested import detached, map_tensors
 from .placeholders import is_placeholder, synthetic_state
@@ -31,7 +32,7 @@ def deterministic_kernels() -> Iterator[None]:
     # With benchmarking, processes could choose different algorithms. Filling costs a pass over every new tensor.
     cudnn.benchmark = settings.fill_uninitialized_memory = False
     try:
-        with nullcontext() if torch.are_deterministic_algorithms_enabled() else _mode(is_strict=False):
+        with nullcontext() if torch.are_deterministic_algorithms_enabled() else deterministic_mode(is_strict=False):
             yield
     finally:
         cudnn.benchmark, settings.fill_uninitialized_memory = saved
@@ -41,26 +42,15 @@ def strict_if_possible(model: Model, samples: int) -> AbstractContextManager[Non
     """Returns the strict mode for a model on a GPU, unless a trial pass over the first `samples` lacks a kernel."""
     if model.device.type != "cuda":
         return nullcontext()
-    with _mode(is_strict=True):
+    with deterministic_mode(is_strict=True):
         has_all_kernels = _has_all_kernels(model, samples)
-    return _mode(is_strict=True) if has_all_kernels else nullcontext()
+    return deterministic_mode(is_strict=True) if has_all_kernels else nullcontext()
 
 
 def allowing_any_kernel() -> AbstractContextManager[None]:
     """Returns a context outside the strict mode, for code that does not affect training."""
     is_strict = torch.cuda.is_initialized() and torch.are_deterministic_algorithms_enabled()
-    return _mode(is_strict=False) if is_strict else nullcontext()
-
-
-@contextmanager
-def _mode(*, is_strict: bool) -> Iterator[None]:
-    was_enabled = torch.are_deterministic_algorithms_enabled()
-    only_warned = torch.is_deterministic_algorithms_warn_only_enabled()
-    torch.use_deterministic_algorithms(True, warn_only=not is_strict)
-    try:
-        yield
-    finally:
-        torch.use_deterministic_algorithms(was_enabled, warn_only=only_warned)
+    return deterministic_mode(is_strict=False) if is_strict else nullcontext()
 
 
 def _has_all_kernels(model: Model, samples: int) -> bool:
