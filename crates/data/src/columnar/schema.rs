@@ -123,8 +123,7 @@ impl Field {
     }
 
     /// Returns the fields of a column of lists or vectors of this `data_type`, given the `length` of its first value.
-    fn with_length(mut self, length: Option<usize>, format: Format, data_type: &DataType) -> Vec<Field> {
-        self.is_single_precision = is_single_precision(data_type);
+    fn with_length(self, length: Option<usize>, format: Format, data_type: &DataType) -> Vec<Field> {
         let value_type = match length {
             None => Type::UnsizedVector,
             Some(0) => Type::Unsupported("starts with an empty list".into()),
