@@ -5,7 +5,7 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import filterfalse
 from typing import NamedTuple
@@ -45,7 +45,7 @@ class _Rates(NamedTuple):
 
     values: list[float | None]
     epochs: list[Epoch]
-    positions: dict[schedulers.Scheduler, int]
+    positions: Mapping[schedulers.Scheduler, int]
 
 
 class Averaging(Strategy):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim import Optimizer
 
@@ -21,22 +22,23 @@ def states(replica: Replica, schedulers: list[Scheduler]) -> State:
     return {key: _numbers(scheduler) for key, scheduler in _by_key(replica, schedulers).items()}
 
 
-def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> list[Scheduler]:
+def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> WeakSet[Scheduler]:
     """Load the result of `states`, and return the schedulers that it has."""
     loaded = {key: scheduler for key, scheduler in _by_key(replica, schedulers).items() if key in saved}
     for key, scheduler in loaded.items():
         own = _numbers(scheduler)
         # Settings keep their types, such as tensors.
         vars(scheduler).update({name: value for name, value in saved[key].items() if own.get(name) != value})
-    return list(loaded.values())
+    return WeakSet(loaded.values())
 
 
-def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> dict[Scheduler, int]:
-    """Return the step count of each of the `schedulers` of `optimizer`."""
-    return {each: each.last_epoch for each in schedulers if each.optimizer is optimizer and hasattr(each, "last_epoch")}
+def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> Mapping[Scheduler, int]:
+    """Return the step count of each of the `schedulers` of `optimizer`. The result does not keep them alive."""
+    own = (each for each in schedulers if each.optimizer is optimizer and hasattr(each, "last_epoch"))
+    return WeakKeyDictionary({each: each.last_epoch for each in own})
 
 
-def has_advanced_to(rates: list[float | None], earlier: dict[Scheduler, int]) -> bool:
+def has_advanced_to(rates: list[float | None], earlier: Mapping[Scheduler, int]) -> bool:
     """Return whether a scheduler has set these `rates` by advancing from its `earlier` position."""
     return any(each.last_epoch > earlier[each] and _numbers(each).get("_last_lr") == rates for each in earlier)
 

@@ -6,6 +6,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
+from weakref import WeakSet
 
 from torch.optim import Optimizer
 
@@ -31,7 +32,7 @@ class Strategy(ABC):
         #: Whether the others have continued without this worker, which rejoins before its next batch.
         self.is_evicted = False
         #: On a late joiner: the learning rate schedulers that have received the positions of the others.
-        self.copied_schedulers: list[Scheduler] = []
+        self.copied_schedulers = WeakSet[Scheduler]()
 
     @property
     def size(self) -> int:
