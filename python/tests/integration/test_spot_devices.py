@@ -54,7 +54,7 @@ class Put(nn.Module):
 @pytest.mark.parametrize(("layer", "expected"), [(nn.Tanh(), True), (Put(False), False), (Put(True), False)])
 def test_the_trial_pass_finds_operations_without_a_deterministic_kernel(layer, expected):
     model = model_of(classifier(layer))
-    with determinism._mode(is_strict=True):
+    with determinism.deterministic_mode(is_strict=True):
         assert determinism._has_all_kernels(model, 3) == expected
     assert not torch.are_deterministic_algorithms_enabled()
 
