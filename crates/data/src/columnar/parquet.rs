@@ -11,7 +11,7 @@ use super::polars;
 use super::warnings::FileChecks;
 use crate::decode_errors::decode_error;
 use arrow_schema::{DataType, Schema, SchemaRef};
-use chunks::{Chunks, PageHeaders, decoder_bytes};
+use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
@@ -45,7 +45,6 @@ pub(super) struct ParquetFile {
     /// predecessor's position, so that the list ascends.
     pub(super) starts: Vec<u64>,
     pub(super) budget: Option<MemoryBudget>,
-    page_headers: PageHeaders,
 }
 
 /// A column chunk, with the position of the top-level column that it belongs to.
@@ -91,7 +90,7 @@ impl ParquetFile {
             })
             .map_err(decode_error)?;
         let (metadata, schema) = int96::decode_as_bytes(metadata).map_err(decode_error)?;
-        Ok(ParquetFile { metadata, schema, size, starts, budget: None, page_headers: PageHeaders::default() })
+        Ok(ParquetFile { metadata, schema, size, starts, budget: None })
     }
 
     pub(super) fn decoded_size(&self) -> DecodedSize {
@@ -152,26 +151,23 @@ impl ParquetFile {
     /// Estimates the memory for decoding all columns of the first row group at once.
     pub(super) fn decoder_bytes(&self, name: &str) -> u64 {
         let chunks = self.metadata.metadata().row_groups().iter().take(1).flat_map(|group| group.columns());
-        self.total_decoder_bytes(name, chunks, ReadMode::AllRows)
+        total_decoder_bytes(name, chunks, ReadMode::AllRows)
     }
+}
 
-    fn total_decoder_bytes<'a>(
-        &self,
-        name: &str,
-        chunks: impl Iterator<Item = &'a ColumnChunkMetaData>,
-        read_mode: ReadMode,
-    ) -> u64 {
-        chunks
-            .map(|chunk| decoder_bytes(name, &self.page_headers, chunk, read_mode))
-            .fold(0, u64::saturating_add)
-    }
+fn total_decoder_bytes<'a>(
+    name: &str,
+    chunks: impl Iterator<Item = &'a ColumnChunkMetaData>,
+    read_mode: ReadMode,
+) -> u64 {
+    chunks.map(|chunk| decoder_bytes(name, chunk, read_mode)).fold(0, u64::saturating_add)
 }
 
 impl RowGroup<'_> {
     /// Divides `leaves` into sets of whole columns that can be decoded together within the `budget`.
     fn column_sets<'a>(&self, leaves: &[Leaf<'a>], budget: &MemoryBudget) -> Result<Vec<Vec<Leaf<'a>>>> {
         let bytes = |column: &[Leaf]| {
-            self.file.total_decoder_bytes(self.name, column.iter().map(|(_, chunk)| *chunk), self.read_mode)
+            total_decoder_bytes(self.name, column.iter().map(|(_, chunk)| *chunk), self.read_mode)
         };
         let columns: Vec<_> =
             leaves.chunk_by(|left, right| left.0 == right.0).map(|column| (column, bytes(column))).collect();

@@ -11,7 +11,6 @@ use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
-use std::collections::HashMap;
 use std::io::Read;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -41,37 +40,16 @@ fn read_bytes(name: &str, read_mode: ReadMode) -> u64 {
     if read_mode == ReadMode::AllRows && is_remote(name) { REMOTE_READ_BYTES } else { SMALL_READ_BYTES }
 }
 
-/// The page headers of a file that have been read so far, by position. Each costs a request to an object store.
-#[derive(Default)]
-pub(super) struct PageHeaders(Mutex<HashMap<u64, PageSizes>>);
-
-impl PageHeaders {
-    /// Returns the sizes of the page at `start`. Decoding reports any error in reading its header.
-    fn get(&self, name: &str, start: u64) -> Option<PageSizes> {
-        if let Some(sizes) = lock(&self.0).get(&start) {
-            return Some(*sizes);
-        }
-        let sizes = PageSizes::parse(&read_range(name, start..start.checked_add(PAGE_SIZES_BYTES)?).ok()?);
-        lock(&self.0).insert(start, sizes);
-        Some(sizes)
-    }
-}
-
 /// Estimates the memory for decoding a `chunk` of the file `name`: its read buffer, its dictionary, a page and the
 /// state of the decoder.
-pub(super) fn decoder_bytes(
-    name: &str,
-    headers: &PageHeaders,
-    chunk: &ColumnChunkMetaData,
-    read_mode: ReadMode,
-) -> u64 {
+pub(super) fn decoder_bytes(name: &str, chunk: &ColumnChunkMetaData, read_mode: ReadMode) -> u64 {
     let ((start, stored), uncompressed) = (chunk.byte_range(), chunk.uncompressed_size().max(0) as u64);
     // The footer does not give the size of the pages, and DuckDB fills them up to 100 MB.
     let mut first_pages = vec![start, chunk.data_page_offset() as u64];
     first_pages.dedup(); // The chunk starts with its dictionary, if it has one.
     first_pages.retain(|_| uncompressed > MAX_UNEXAMINED_CHUNK_BYTES);
     let (mut stored_page, mut decoded) = (0, 0);
-    for page in first_pages.into_iter().filter_map(|start| headers.get(name, start)) {
+    for page in first_pages.into_iter().filter_map(|start| page_sizes(name, start)) {
         stored_page = stored_page.max(page.stored_bytes.max(0) as u64);
         decoded += page.uncompressed_bytes.max(0) as u64;
     }
@@ -81,6 +59,11 @@ pub(super) fn decoder_bytes(
         _ => DECODER_STATE_BYTES,
     };
     (state + uncompressed.min(decoded.max(2 * TYPICAL_PAGE_BYTES))).saturating_add(buffer)
+}
+
+/// Returns the sizes of the page at `start`. Decoding reports any error in reading its header.
+fn page_sizes(name: &str, start: u64) -> Option<PageSizes> {
+    Some(PageSizes::parse(&read_range(name, start..start.checked_add(PAGE_SIZES_BYTES)?).ok()?))
 }
 
 /// The source from which the Parquet decoder reads one row group.
@@ -240,7 +223,6 @@ impl State {
 }
 
 /// The leading fields of a page header, which the decoder does not expose.
-#[derive(Clone, Copy)]
 struct PageSizes {
     is_dictionary: bool,
     uncompressed_bytes: i64,
