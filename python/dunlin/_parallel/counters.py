@@ -5,13 +5,16 @@ from __future__ import annotations
 import inspect
 import math
 import traceback
+from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import islice, pairwise
 from types import FrameType
+from typing import TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import lr_scheduler
 
 from .._references import NAMESPACES, Named, is_library, package_of
 from .loops import loop_variables
@@ -26,8 +29,11 @@ _UNASSIGNED = -1
 #: A float is observed until it has had this many values, for at most this many batches.
 _OBSERVED_VALUES, _OBSERVED_BATCHES = 5, 64
 _COUNTER_TYPES = (torch.int32, torch.int64)
+#: Before PyTorch 2.2, ``ReduceLROnPlateau`` has no base class.
+SCHEDULER_TYPES = getattr(lr_scheduler, "LRScheduler", lr_scheduler._LRScheduler), lr_scheduler.ReduceLROnPlateau
 
 Numbers = dict[str, int | float]
+T = TypeVar("T")
 
 
 def find_numbers(replica: Replica) -> Numbers:
@@ -46,7 +52,15 @@ def find_numbers(replica: Replica) -> Numbers:
     return dict(reversed(found))  # The innermost function wins if several use a name.
 
 
-def find_path(target: object) -> str | None:
+def disambiguate(keys: dict[T, str]) -> dict[T, str]:
+    """Extend the keys that several objects share with the variable of each. Omit the objects that still share one."""
+    counts = Counter(keys.values())
+    extended = {each: key if counts[key] == 1 else f"{key} in {_find_path(each)}" for each, key in keys.items()}
+    counts = Counter(extended.values())
+    return {each: key for each, key in extended.items() if counts[key] == 1}
+
+
+def _find_path(target: object) -> str | None:
     """Return the path by which the script's first variable that holds `target` reaches it, if there is one."""
     variables = (item for frame in reversed(_script_frames()) for item in list(frame.f_locals.items()))
     return next((path for item in variables for path, value in _reachable(*item) if value is target), None)
@@ -124,6 +138,8 @@ def _members(path: str, value: object) -> list[Named]:
         members, form = value, "{}[{!r}]"
     elif type(value) in NAMESPACES or (_belongs_to_script(type(value).__module__) and type(value).__dictoffset__):
         members, form = object.__getattribute__(value, "__dict__"), "{}.{}"
+    elif issubclass(type(value), SCHEDULER_TYPES):
+        members, form = {"last_epoch": vars(value).get("last_epoch")}, "{}.{}"
     else:
         return []
     items = list(members.items()) if len(members) <= _MAX_ITEMS else []

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim import Optimizer
 
-from .counters import find_path
+from .counters import disambiguate
 from .replica import Replica
 from .state import State, as_number
 
@@ -51,13 +50,9 @@ def _by_key(replica: Replica, schedulers: list[Scheduler]) -> dict[str, Schedule
         for each in schedulers
         if each not in parts and replica.slots_of(each.optimizer)
     }
-    counts = Counter(keys.values())
-    keys = {each: f"{key} in {find_path(each)}" if counts[key] > 1 else key for each, key in keys.items()}
-    counts = Counter(keys.values())
     return {
         f"{key}, part {index}": part
-        for each, key in keys.items()
-        if counts[key] == 1
+        for each, key in disambiguate(keys).items()
         for index, part in enumerate([each, *_parts(each)])
     }
 

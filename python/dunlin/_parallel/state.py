@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import gc
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer, lr_scheduler
+from torch.optim import Optimizer
 
 from .._optimizer_state import load_exactly, match_by_name, names_by_group
-from .counters import find_path
+from .counters import SCHEDULER_TYPES, disambiguate
 from .replica import Replica
 
 State = dict[str, Any]
@@ -32,8 +31,7 @@ def find_script_objects() -> ScriptObjects:
     """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo first starts."""
     gc.collect()
     scaler_type = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
-    scheduler_types = getattr(lr_scheduler, "LRScheduler", lr_scheduler._LRScheduler), lr_scheduler.ReduceLROnPlateau
-    kinds: tuple[Any, ...] = (nn.Module, Optimizer, scaler_type, scheduler_types)
+    kinds: tuple[Any, ...] = (nn.Module, Optimizer, scaler_type, SCHEDULER_TYPES)
     found = [each for each in gc.get_objects() if issubclass(type(each), kinds)]
     modules, optimizers, scalers, schedulers = (
         [each for each in found if issubclass(type(each), kind)] for kind in kinds
@@ -110,15 +108,9 @@ def has_trained(optimizer: Optimizer) -> bool:
     )
 
 
-def _keys_by_variable(replica: Replica, optimizers: Iterable[Optimizer]) -> dict[Optimizer, str]:
-    """Return longer keys for the `optimizers` that have the same class and parameters as another."""
-    keys = {optimizer: replica.optimizer_key(optimizer) for optimizer in optimizers if replica.slots_of(optimizer)}
-    return {each: f"{key} in {find_path(each)}" for each, key in _duplicates(keys).items()}
-
-
-def _duplicates(keys: dict[Optimizer, str]) -> dict[Optimizer, str]:
-    counts = Counter(keys.values())
-    return {each: key for each, key in keys.items() if counts[key] > 1}
+def _unique_keys(replica: Replica, optimizers: Iterable[Optimizer]) -> dict[Optimizer, str]:
+    """Return a key for each of the `optimizers` that its class, its parameters or a variable tells from the others."""
+    return disambiguate({each: replica.optimizer_key(each) for each in optimizers if replica.slots_of(each)})
 
 
 def _names(replica: Replica, optimizer: Optimizer) -> list[list[str]]:
@@ -159,8 +151,8 @@ def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
 
 def training_state(replica: Replica, objects: ScriptObjects) -> State:
     """Return everything that a late joiner needs in order to take the same next step."""
-    keys = _keys_by_variable(replica, objects.optimizers)
-    alike = {keys[optimizer]: optimizer for optimizer in keys.keys() - _duplicates(keys).keys()}
+    keys = _unique_keys(replica, objects.optimizers)
+    alike = {key: optimizer for optimizer, key in keys.items() if key != replica.optimizer_key(optimizer)}
     return {
         **model_state(replica),
         "optimizers": optimizer_states(replica, {**replica.optimizers, **alike}),
@@ -178,8 +170,9 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
 
     Returns the optimizers that differ from another in neither their class, their parameters nor a variable.
     """
-    states, keys = state["optimizers"], _keys_by_variable(replica, objects.optimizers)
-    for optimizer in filter(replica.slots_of, objects.optimizers):
+    optimizers = list(filter(replica.slots_of, objects.optimizers))
+    states, keys = state["optimizers"], _unique_keys(replica, optimizers)
+    for optimizer in optimizers:
         if (saved := states.get(keys.get(optimizer)) or states.get(replica.optimizer_key(optimizer))) is None:
             continue
         if "state" not in saved:
@@ -196,7 +189,7 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
         raise ValueError("a late joiner does not support several GradScalers with different states; use one")
     for scaler in objects.scalers if state["scalers"] else []:
         scaler.load_state_dict(state["scalers"][0])
-    return list(_duplicates(keys))
+    return [optimizer for optimizer in optimizers if optimizer not in keys]
 
 
 def _drop_unportable(state: State) -> State:

@@ -144,12 +144,15 @@ def train_with_indirect_counters():
     flock = dunlin.join(model, optimizer := sgd(model))
     loader = flock.loader(classification(SAMPLES), batch=4)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1000)
+    # The scheduler of another optimizer is not copied.
+    trainer.annealing = torch.optim.lr_scheduler.ExponentialLR(sgd(nn.Linear(1, 1).requires_grad_(False)), 0.9)
     for epoch in range(3):
         for batch in loader:
             if epoch == 1 and scheduler.last_epoch >= 15:
                 replace_rank_1(flock)
             train(model, optimizer, [batch])
             scheduler.step()
+            trainer.annealing.step()
             trainer.callbacks[0].step += 1
             ticks += 1
             position = scheduler.last_epoch  # It is not carried from one step to the next.
@@ -158,8 +161,8 @@ def train_with_indirect_counters():
     return [message.split(": ")[2].split(". ")[0] for message in messages if "counters lag" in message]
 
 
-def test_a_replacement_finds_counters_in_lists_and_tensors_but_not_in_schedulers():
-    counters = "ticks, trainer.callbacks[0].step"
+def test_a_replacement_finds_counters_in_lists_tensors_and_schedulers_that_were_not_copied():
+    counters = "ticks, trainer.annealing.last_epoch, trainer.callbacks[0].step"
     assert launch(train_with_indirect_counters, replace=True) == [[], [counters]]
 
 
