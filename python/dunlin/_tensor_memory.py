@@ -40,6 +40,11 @@ def _users_of_new_tensor(is_gradient: bool) -> tuple[int, int, int]:
     return _count_users(tensor)
 
 
+def gpu_memory_bytes(device: torch.device) -> int:
+    """Returns the total memory of a GPU."""
+    return int(torch.cuda.get_device_properties(device).total_memory)
+
+
 def host_buffer(shape: Sequence[int], dtype: torch.dtype, *, for_gpu: bool) -> Tensor:
     """Returns an uninitialized CPU tensor. One `for_gpu` is pinned, which makes copies several times as fast."""
     return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=for_gpu)

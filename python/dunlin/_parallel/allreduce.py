@@ -256,8 +256,8 @@ class AllReduce(Strategy):
 
     def _prepare_update(self, optimizer: Optimizer) -> None:
         """Ensure that `optimizer` makes the same update in all workers."""
-        self._average_remaining(optimizer)
         slots = self.replica.slots_of(optimizer)
+        self._average_remaining(slots)
         # The sparse momentum of SGD repeats indices, whose values a GPU would add in an arbitrary order.
         is_unordered = any(
             slot.parameter.is_cuda and getattr(slot.parameter.grad, "is_sparse", False) for slot in slots
@@ -265,10 +265,10 @@ class AllReduce(Strategy):
         if is_unordered and not torch.are_deterministic_algorithms_enabled():
             self._step_settings.enter_context(deterministic_mode(is_strict=False))
 
-    def _average_remaining(self, optimizer: Optimizer) -> None:
+    def _average_remaining(self, slots: list[Slot]) -> None:
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""
         assigned, accumulated, unverified_checksums = [], [], {}
-        for slot in self.replica.slots_of(optimizer):
+        for slot in slots:
             slot.feedback.undo_if_discarded(slot.parameter.grad)
             if slot.parameter.grad is None:
                 continue
@@ -310,7 +310,7 @@ class AllReduce(Strategy):
                         "torch.autograd.backward(parameters, gradients)",
                     )
         if self.options.transfer == "top":
-            for slot in self.replica.slots_of(optimizer):
+            for slot in slots:
                 slot.feedback.clipping.before_step(slot.parameter.grad)
 
     def _average(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:

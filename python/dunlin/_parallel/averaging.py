@@ -366,9 +366,10 @@ class Averaging(Strategy):
         """Fail a late joiner whose rates change within an epoch, unless they follow those of the other workers."""
         rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
         previous = self._learning_rates.get(optimizer)
-        positions = schedulers.positions(self.copied_schedulers, optimizer)
+        is_late = self.group.rank in self.group.late_joiners
+        positions = schedulers.positions(self.copied_schedulers, optimizer) if is_late else {}
         self._learning_rates[optimizer] = _Rates(rates, self.sampler.current, positions)
-        if self.group.rank not in self.group.late_joiners or previous is None:
+        if not is_late or previous is None:
             return
         if previous.epochs != self.sampler.current or previous.values == rates:
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from .._tensor_memory import host_buffer
+from .._tensor_memory import gpu_memory_bytes, host_buffer
 from .replica import Slot
 
 #: The part of a GPU's memory that the copy may take. The ``torch.distributed`` backend briefly needs twice that.
@@ -51,4 +51,4 @@ def _gpu_with_room(slots: list[Slot], size_bytes: int) -> torch.device | None:
     devices = {slot.parameter.device for slot in slots}
     if len(devices) != 1 or (device := devices.pop()).type != "cuda":
         return None
-    return device if size_bytes <= _MAX_GPU_FRACTION * torch.cuda.get_device_properties(device).total_memory else None
+    return device if size_bytes <= _MAX_GPU_FRACTION * gpu_memory_bytes(device) else None

@@ -6,6 +6,7 @@ import resource
 import torch
 
 from .._core import memory_limit
+from .._tensor_memory import gpu_memory_bytes
 from .allocator import memory_counters
 from .model import Model
 from .paging import is_paged
@@ -41,11 +42,6 @@ def is_half(tensor: torch.Tensor) -> bool:
 def release_gpu_cache() -> None:
     """Lets other processes use the GPU memory that PyTorch keeps for later tensors. It does not initialize CUDA."""
     torch.cuda.empty_cache()
-
-
-def gpu_memory_bytes(device: torch.device) -> int:
-    """Returns the total memory of a GPU."""
-    return int(torch.cuda.get_device_properties(device).total_memory)
 
 
 def workers_per_gpu(workers: int) -> int:

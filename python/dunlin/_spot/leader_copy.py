@@ -4,7 +4,7 @@ from math import inf
 
 from .._core import memory_limit
 from .._optimizer_state import has_evaluation_weights
-from .devices import gpu_memory_bytes
+from .._tensor_memory import gpu_memory_bytes
 from .gradients import hooks
 from .model import Model
 from .step_hooks import script_hooks
