@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 
+import torch
 from torch import Tensor
 
 from .._checksum import checksum
@@ -11,10 +13,18 @@ from .._torch_state import dumps, loads
 from .group import Group, Header
 from .state import load_tensors
 
+#: Small buffers of these types, such as running statistics, are concatenated. Each would cost a transfer from the GPU.
+_COALESCED_TYPES = (torch.float32, torch.int64)
+_MAX_COALESCED_ELEMENTS = 1 << 14
+
+#: Groups of names, each with its only buffer or with the concatenation of its buffers.
+_Coalesced = list[tuple[list[str], Tensor]]
+
 
 def describe(buffers: dict[str, Tensor]) -> Header:
     """Return the header field that the other functions need from this worker."""
-    return {"buffers": {name: [list(buffer.shape), checksum(buffer)] for name, buffer in buffers.items()}}
+    values = _split(_coalesce(buffers), buffers, "cpu")
+    return {"buffers": {name: [list(buffer.shape), checksum(values[name])] for name, buffer in buffers.items()}}
 
 
 def differing(headers: list[Header]) -> list[str]:
@@ -31,5 +41,30 @@ def broadcast(group: Group, buffers: dict[str, Tensor], headers: list[Header]) -
     """Send the first worker's values of the `differing` buffers, and return a function that loads them."""
     data = None
     if names := differing(headers):
-        data = group.broadcast(headers[0]["rank"], lambda: dumps({name: buffers[name].detach() for name in names}))
-    return lambda: load_tensors(buffers, {} if data is None else loads(data))
+        data = group.broadcast(headers[0]["rank"], lambda: dumps(_coalesce({name: buffers[name] for name in names})))
+    return lambda: load_tensors(buffers, {} if data is None else _split(loads(data), buffers))
+
+
+def _coalesce(buffers: dict[str, Tensor]) -> _Coalesced:
+    groups = defaultdict[object, dict[str, Tensor]](dict)
+    for name, buffer in buffers.items():
+        is_plain = type(buffer) is Tensor and buffer.layout == torch.strided and buffer.dtype in _COALESCED_TYPES
+        is_small = buffer.numel() <= _MAX_COALESCED_ELEMENTS
+        groups[(buffer.device, buffer.dtype) if is_plain and is_small else name][name] = buffer.detach()
+    return [(list(group), _concatenate(list(group.values()))) for group in groups.values()]
+
+
+def _concatenate(tensors: list[Tensor]) -> Tensor:
+    return tensors[0] if len(tensors) == 1 else torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def _split(coalesced: _Coalesced, like: dict[str, Tensor], device: str | None = None) -> dict[str, Tensor]:
+    """Reverse `_coalesce`. Each concatenation is first moved to `device`, by default that of its buffers in `like`."""
+    values = {}
+    for names, tensor in coalesced:
+        if len(names) == 1:
+            values[names[0]] = tensor
+        else:
+            parts = tensor.to(device or like[names[0]].device).split_with_sizes([like[name].numel() for name in names])
+            values |= {name: part.view(like[name].shape) for name, part in zip(names, parts, strict=True)}
+    return values

@@ -70,7 +70,7 @@ def load_tensor(target: Tensor, value: Tensor) -> None:
     if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
         target.data.copy_(value)
     elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
-        target.data = value.to(target.device)
+        target.data = value.to(target.device, copy=True)
 
 
 def optimizer_states(replica: Replica, optimizers: Mapping[str, Optimizer]) -> State:
