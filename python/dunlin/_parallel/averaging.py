@@ -188,6 +188,9 @@ class Averaging(Strategy):
         self.group.refresh()
         members = self.group.members_at_step if self.options.splits_batches else sorted(self.group.members)
         self.sampler.commit(members)
+        # A schedule may have state that was not copied, and that no longer shows in the rates at the end of training.
+        if may_average and self.options.interval and self.group.late_joiners.intersection(members):
+            self._warn_about_rates(self.group.transaction(lambda: self.group.gather_headers(**self._describe_rates())))
         if not self.sampler.current:
             self._can_admit()  # Called for its warning: without a loader, a waiting worker cannot be admitted.
 
@@ -242,9 +245,7 @@ class Averaging(Strategy):
     def _synchronize_unaveraged(self) -> None:
         """Copy the leader's frozen parameters, and warn if those or the learning rates differ."""
         frozen = {slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots}
-        latest = self._learning_rates
-        rates = {key: latest[each].values for key, each in self.replica.optimizers.items() if each in latest}
-        fields = {"steps": self.steps, "rates": rates, **buffer_sync.describe(frozen)}
+        fields = self._describe_rates() | buffer_sync.describe(frozen)
 
         def broadcast() -> tuple[list[Header], Callable[[], None]]:
             headers = sorted(self.group.gather_headers(**fields), key=lambda header: header["rank"])
@@ -259,16 +260,29 @@ class Averaging(Strategy):
                 f"{self.options.strategy!r} does not average it. mean() and leave() copy the leader's value. If the "
                 "loss uses it, as with a momentum encoder, call flock.mean() regularly or use strategy='allreduce'",
             )
+        self._warn_about_rates(headers)
+
+    def _describe_rates(self) -> Header:
+        latest = self._learning_rates
+        rates = {key: latest[each].values for key, each in self.replica.optimizers.items() if each in latest}
+        return {"steps": self.steps, "rates": rates}
+
+    def _warn_about_rates(self, headers: list[Header]) -> None:
+        """Warn if this worker has taken its latest step with other learning rates than the leader."""
+        leader, own = min(headers, key=lambda header: header["rank"]), self._describe_rates()
+        advice = (
+            "It joined late, so compute the rates only from the epoch, or from a scheduler's last_epoch"
+            if self.group.rank in self.group.late_joiners
+            else "Load the schedulers in all processes, and step them with the same metrics"
+        )
         # Asynchronous workers may be at different points of one schedule.
-        if headers[0]["steps"] == self.steps:
-            for key, leaders in headers[0]["rates"].items():
-                if rates.get(key, leaders) != leaders:
-                    self.group.warn_once(
-                        "rates",
-                        f"flock.rank {self.group.rank} has trained with the learning rates {rates[key]}, but the "
-                        f"leader with {leaders}. Strategy {self.options.strategy!r} does not synchronize schedulers, "
-                        "so load them in all processes, and compute the rates from the epoch if processes join late",
-                    )
+        for key, rates in leader["rates"].items() if leader["steps"] == self.steps else []:
+            if own["rates"].get(key, rates) != rates:
+                self.group.warn_once(
+                    "rates",
+                    f"flock.rank {self.group.rank} has trained with the learning rates {own['rates'][key]}, but the "
+                    f"leader with {rates}, and strategy {self.options.strategy!r} does not synchronize them. {advice}",
+                )
 
     def _warn_about_buffers(self, own: dict[str, Tensor], leaders: dict[str, Tensor]) -> None:
         """Warn if this worker has trained with other buffers than the leader. Caches may differ in shape."""

@@ -18,16 +18,17 @@ Scheduler = Any
 
 def states(replica: Replica, schedulers: list[Scheduler]) -> State:
     """Return the numeric attributes of the `schedulers` that belong to the joined models."""
-    return {key: _numbers(scheduler) for key, scheduler in _by_key(replica, schedulers).items()}
+    return {key: list(map(_numbers, _holders(each))) for key, each in _by_key(replica, schedulers).items()}
 
 
 def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> WeakSet[Scheduler]:
     """Load the result of `states`, and return the schedulers that it has."""
     loaded = {key: scheduler for key, scheduler in _by_key(replica, schedulers).items() if key in saved}
     for key, scheduler in loaded.items():
-        own = _numbers(scheduler)
-        # Settings keep their types, such as tensors.
-        vars(scheduler).update({name: value for name, value in saved[key].items() if own.get(name) != value})
+        for holder, numbers in zip(_holders(scheduler), saved[key], strict=False):
+            own = _numbers(holder)
+            # Settings keep their types, such as tensors.
+            vars(holder).update({name: value for name, value in numbers.items() if own.get(name) != value})
     return WeakSet(loaded.values())
 
 
@@ -39,7 +40,8 @@ def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> Mapping[
 
 def has_advanced_to(rates: list[float | None], earlier: Mapping[Scheduler, int]) -> bool:
     """Return whether a scheduler has set these `rates` by advancing from its `earlier` position."""
-    return any(each.last_epoch > earlier[each] and _numbers(each).get("_last_lr") == rates for each in earlier)
+    # A subclass that overrides `step` may not record its rates.
+    return any(each.last_epoch > earlier[each] and _numbers(each).get("_last_lr", rates) == rates for each in earlier)
 
 
 def _by_key(replica: Replica, schedulers: list[Scheduler]) -> dict[str, Scheduler]:
@@ -62,9 +64,17 @@ def _parts(scheduler: Scheduler) -> list[Scheduler]:
     return [part for inner in getattr(scheduler, "_schedulers", []) for part in [inner, *_parts(inner)]]
 
 
-def _numbers(scheduler: Scheduler) -> State:
+def _holders(scheduler: Scheduler) -> list[object]:
+    """Return the objects that hold a scheduler's state. The functions of a ``LambdaLR`` may count their calls."""
+    return [
+        scheduler,
+        *(function for function in getattr(scheduler, "lr_lambdas", []) if hasattr(function, "__dict__")),
+    ]
+
+
+def _numbers(holder: object) -> State:
     found = {}
-    for name, value in vars(scheduler).items():
+    for name, value in vars(holder).items():
         numbers = [as_number(item) for item in (value if type(value) is list else [value])]
         if None not in numbers:
             found[name] = numbers if type(value) is list else numbers[0]

@@ -151,11 +151,11 @@ def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
 
 def training_state(replica: Replica, objects: ScriptObjects) -> State:
     """Return everything that a late joiner needs in order to take the same next step."""
-    keys = _unique_keys(replica, objects.optimizers)
-    alike = {key: optimizer for optimizer, key in keys.items() if key != replica.optimizer_key(optimizer)}
+    # A scheduler also changes the rates of an optimizer that has not stepped yet.
+    optimizers = {key: optimizer for optimizer, key in _unique_keys(replica, objects.optimizers).items()}
     return {
         **model_state(replica),
-        "optimizers": optimizer_states(replica, {**replica.optimizers, **alike}),
+        "optimizers": optimizer_states(replica, {**replica.optimizers, **optimizers}),
         "gradients": {
             name: parameter.grad.detach()
             for name, parameter in replica.parameters().items()

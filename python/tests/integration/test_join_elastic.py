@@ -151,6 +151,26 @@ def test_a_late_joiner_with_a_per_batch_scheduler_matches_a_single_process(tmp_p
     torch.testing.assert_close(states[0], model.state_dict())
 
 
+class CountingDecay:
+    """A function for ``LambdaLR`` that ignores its argument."""
+
+    calls = 0
+
+    def __call__(self, _):
+        """Return the next factor."""
+        self.calls += 1
+        return 1 / self.calls
+
+
+class OwnStep(lr_scheduler.LRScheduler):
+    """A scheduler that does not record its rates."""
+
+    def step(self):
+        """Advance by one batch."""
+        self.last_epoch += 1
+        self.optimizer.param_groups[0]["lr"] = 0.01 / (1 + self.last_epoch)
+
+
 def per_batch_schedules():
     """Return functions that create the schedulers of an optimizer, and return a function that steps them."""
 
@@ -171,18 +191,20 @@ def per_batch_schedules():
         lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: np.cos(step / 50)).step,
         lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=100).step,
         lambda optimizer: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 3, 2).step,
+        lambda optimizer: lr_scheduler.LambdaLR(optimizer, CountingDecay()).step,
+        lambda optimizer: OwnStep(optimizer).step,
     ]
 
 
 def rates_with_a_replacement(strategy, schedule):
     """Return the learning rates and momentums of all steps, with an optimizer for each schedule."""
-    model = mlp(nn.Linear(16, 16), nn.Linear(16, 16))
-    parameters = list(model.parameters())
-    optimizers = [torch.optim.SGD([parameter], 0.01, 0.5) for parameter in parameters[:7]]
+    model = mlp(*(nn.Linear(16, 16) for _ in range(3)))
+    optimizers = [torch.optim.SGD([parameter], 0.01, 0.5) for parameter in model.parameters()]
     flock = dunlin.join(model, optimizers[0], strategy)
-    plateau = lr_scheduler.ReduceLROnPlateau(optimizers[5], patience=1)
-    plain = lr_scheduler.ExponentialLR(optimizers[6], 0.99)
+    plateau = lr_scheduler.ReduceLROnPlateau(optimizers[-3], patience=1)
+    plain = lr_scheduler.ExponentialLR(optimizers[-2], 0.99)
     steps = [make(optimizer) for make, optimizer in zip(per_batch_schedules(), optimizers, strict=False)]
+    steps.append(lr_scheduler.ExponentialLR(optimizers[-1], 0.99).step)
     loader, rates = flock.loader(classification(48), 2), []
     for epoch in range(4):
         loss = 0.0  # A replacement skips the first epoch, and would remember this as its best loss.
@@ -194,7 +216,7 @@ def rates_with_a_replacement(strategy, schedule):
             await_joiner(flock, 2)
             model.zero_grad()
             cross_entropy(model(points), labels).backward()
-            for optimizer in optimizers:
+            for optimizer in optimizers if epoch == 3 else optimizers[:-1]:  # The last one starts late.
                 optimizer.step()
             rates.append([[each.param_groups[0][key] for key in ("lr", "momentum")] for each in optimizers])
             for step in steps if schedule == "schedulers" else []:
@@ -203,7 +225,7 @@ def rates_with_a_replacement(strategy, schedule):
                 plain.step(len(rates))
             if schedule == "by hand":
                 plain.step()
-                optimizers[6].param_groups[0]["lr"] = 0.1 / len(rates)
+                optimizers[-2].param_groups[0]["lr"] = 0.1 / len(rates)
             loss = 10.0 - epoch
         plateau.step(loss)
     flock.leave()
@@ -229,6 +251,32 @@ def test_a_replacement_rejects_learning_rates_that_would_lag(strategy, schedule,
     first, late = launch(rates_with_a_replacement, strategy, schedule, replace=True, may_fail=True)
     assert isinstance(first, np.ndarray)
     assert error in late
+
+
+def warnings_about_a_hidden_count():
+    """The schedule is constant at the end, so the rates of the replacement are wrong only in between."""
+    messages, calls = [], iter(range(1, 100))
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    flock = dunlin.join(model := mlp(), optimizer := sgd(model), "local:3")
+    scheduler = lr_scheduler.LambdaLR(optimizer, lambda _: 1 / min(next(calls), 12))
+    loader = flock.loader(classification(48), 2)
+    for _ in range(4):
+        for batch in loader:
+            if scheduler.last_epoch == 12 and flock.rank < 2:
+                await_all_ranks()
+                if flock.rank == 1:
+                    die()
+            await_joiner(flock, 2)
+            train(model, optimizer, [batch])
+            scheduler.step()
+    flock.leave()
+    return [message for message in messages if "learning rates" in message], optimizer.param_groups[0]["lr"]
+
+
+def test_a_replacement_warns_at_the_next_average_if_its_rates_differ():
+    (first, rate), ((late,), late_rate) = launch(warnings_about_a_hidden_count, replace=True)
+    assert (first, rate) == ([], late_rate)
+    assert "It joined late" in late
 
 
 def alternate_optimizers():
