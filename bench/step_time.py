@@ -1,18 +1,22 @@
 """Compares the step time of `dunlin.join` with that of DistributedDataParallel on Gloo.
 
-usage: dunlin run -n 2 bench/step_time.py [ROUNDS]
+usage: dunlin run -n 2 bench/step_time.py [ROUNDS] [--gpu]
 
 The same processes alternate between the two, so that both see the same load. For each model, rank 0 prints the medians
 over the rounds of the elapsed time and of its own CPU time per step, and the median of the rounds' ratios.
+
+With --gpu, the models are ResNet-50 and GPT-2 under bfloat16 autocast, and the ranks share a GPU. That needs
+Transformers.
 """
 
 from __future__ import annotations
 
+import argparse
 import copy
 import statistics
-import sys
 import time
 import warnings
+from contextlib import nullcontext
 
 import dunlin
 import shakespeare
@@ -34,6 +38,18 @@ def workloads() -> dict[str, tuple[nn.Module, Tensor, Tensor, int]]:
     }
 
 
+def gpu_workloads() -> dict[str, tuple[nn.Module, Tensor, Tensor, int]]:
+    """Returns the same for a GPU."""
+    from transformers import AutoModelForCausalLM, AutoModelForImageClassification, GPT2Config, ResNetConfig
+
+    with torch.device("cuda"):
+        resnet = AutoModelForImageClassification.from_config(ResNetConfig(num_labels=1000))
+        gpt = AutoModelForCausalLM.from_config(GPT2Config(use_cache=False))
+        images, labels = torch.randn(64, 3, 224, 224), torch.randint(1000, (64,))
+        tokens = torch.randint(gpt.config.vocab_size, (8, 1025))
+    return {"resnet-50": (resnet.train(), images, labels, 5), "gpt-2": (gpt.train(), tokens[:, :-1], tokens[:, 1:], 3)}
+
+
 def measure(
     model: nn.Module, optimizer: torch.optim.Optimizer, inputs: Tensor, targets: Tensor, steps: int
 ) -> tuple[float, float]:
@@ -42,16 +58,21 @@ def measure(
     elapsed, cpu = time.perf_counter(), time.process_time()
     for _ in range(steps):
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(inputs).flatten(0, -2), targets.flatten()).backward()
+        with torch.autocast("cuda", torch.bfloat16) if inputs.is_cuda else nullcontext():
+            output = model(inputs)
+            loss = nn.functional.cross_entropy(getattr(output, "logits", output).flatten(0, -2), targets.flatten())
+        loss.backward()
         optimizer.step()
+    if inputs.is_cuda:
+        torch.cuda.synchronize()
     return (time.perf_counter() - elapsed) * 1000 / steps, (time.process_time() - cpu) * 1000 / steps
 
 
-def main(rounds: int) -> None:
+def main(rounds: int, uses_gpu: bool) -> None:
     """Measures both models."""
     warnings.filterwarnings("ignore", ".*has no parameter of a joined model")  # That is DDP's optimizer.
     dist.init_process_group("gloo")
-    for name, (joined, inputs, targets, steps) in workloads().items():
+    for name, (joined, inputs, targets, steps) in (gpu_workloads() if uses_gpu else workloads()).items():
         wrapped = nn.parallel.DistributedDataParallel(copy.deepcopy(joined))
         trainers = [(model, torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)) for model in (joined, wrapped)]
         flock = dunlin.join(*trainers[0])
@@ -69,4 +90,8 @@ def main(rounds: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 11)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("rounds", nargs="?", type=int, default=11)
+    parser.add_argument("--gpu", action="store_true")
+    args = parser.parse_args()
+    main(args.rounds, args.gpu)
