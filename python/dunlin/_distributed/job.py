@@ -9,7 +9,9 @@ import os
 import sys
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import chain
@@ -65,7 +67,11 @@ class Job:
         #: Whether all ranks have left together, so that none of them can notice a failure.
         self.has_finished = False
         self.failure: JobFailed | None = None
+        #: Whether the ranks are on several hosts. Within one, communication would only take cores from computation.
+        self.benefits_from_overlap = group.member.can_overlap(sys.maxsize)
         self._lock, self._must_stop = RLock(), False
+        #: The operations of `run_in_background`, each with the function that receives its result.
+        self._unfinished = deque[tuple[Future[Any], Callable[[Any], None]]]()
         self._timeout = timedelta(seconds=settings.options.timeout)
         self._id = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
@@ -106,26 +112,31 @@ class Job:
         All ranks must be in the same `operation`. After a failure `collectives` may be called again, so it must not
         change any state. The `payload` is also computed again, because an average in between may change its tensor.
         """
-
-        def attempt() -> tuple[list[Header], T | None]:
-            position = {
-                "steps": self.training.progress.steps,
-                "needs_weights": self.needs_weights(),
-                "has_data": self.has_data,
-                "is_counted": self.is_counted,
-            }
-            headers = self._gather_headers({"operation": operation, **position, **fields}, payload())
-            if _has_request(headers):
-                return headers, None
-            if any(header["operation"] != headers[0]["operation"] for header in headers):
-                self._resolve_mismatch(operation, headers)
-            return headers, collectives(headers)
-
         with self.communicating():
-            while True:
-                headers, result = self.group.transaction(attempt)
-                if not _has_request(headers) or self.answer_requests(headers):
-                    return cast(T, result)
+            return self._transact(operation, collectives, payload, fields)
+
+    def run_in_background(
+        self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], None]
+    ) -> None:
+        """Start `run` in another thread. The next `communicating` waits for it, and calls `finish` or raises.
+
+        Failures and signals are thus still handled in a thread of the script, and operations keep their order.
+        """
+        with self._lock:
+            self.check()
+            previous = self._unfinished[-1][0] if self._unfinished else None
+
+            def transact() -> T:
+                if previous is not None:
+                    previous.result()  # The group is unusable if that has raised.
+                return self._transact(operation, collectives, bytes, {})
+
+            self._unfinished.append((self.group.background.submit(transact), finish))
+
+    def finish_background(self) -> None:
+        """Wait for the operations of `run_in_background`."""
+        with self.communicating():
+            pass
 
     def barrier(self, operation: str, **fields: Any) -> None:
         """Wait until all ranks are in `operation`."""
@@ -160,6 +171,10 @@ class Job:
             was_communicating, self.is_communicating = self.is_communicating, True
             handled = _handled_error()
             try:
+                while self._unfinished:
+                    future, finish = self._unfinished[0]
+                    finish(future.result())
+                    self._unfinished.popleft()
                 yield
             except (RuntimeError, _Withdrawn) as error:
                 if was_communicating:
@@ -217,7 +232,7 @@ class Job:
         Scripts also end while an exception propagates, or in a signal handler. If the others are at another point, this
         rank then counts as failed.
         """
-        if self.is_in_collective:
+        if self.is_in_collective or (self._unfinished and _is_ended_by_signal()):
             self.abort()
             return
         steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.options.interval else ""
@@ -246,6 +261,28 @@ class Job:
         """Disconnect without waiting. Unless this rank has left, the others treat that as a failure."""
         self.has_left = True
         self.group.close()
+
+    def _transact(
+        self, operation: str, collectives: Callable[[list[Header]], T], payload: Callable[[], bytes], fields: Header
+    ) -> T:
+        def attempt() -> tuple[list[Header], T | None]:
+            position = {
+                "steps": self.training.progress.steps,
+                "needs_weights": self.needs_weights(),
+                "has_data": self.has_data,
+                "is_counted": self.is_counted,
+            }
+            headers = self._gather_headers({"operation": operation, **position, **fields}, payload())
+            if _has_request(headers):
+                return headers, None
+            if any(header["operation"] != headers[0]["operation"] for header in headers):
+                self._resolve_mismatch(operation, headers)
+            return headers, collectives(headers)
+
+        while True:
+            headers, result = self.group.transaction(attempt)
+            if not _has_request(headers) or self.answer_requests(headers):
+                return cast(T, result)
 
     def _stop_if_requested(self) -> None:
         if self._must_stop and self.failure is None and not self.is_communicating:

@@ -1,4 +1,4 @@
-"""The collectives of ``torch.distributed``. They are synchronous, and pass through host memory."""
+"""The collectives of ``torch.distributed``. They pass through host memory. Only DDP's gradients are asynchronous."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from .._parallel.group import Header
 from .._parallel.hooks import eager
-from .._tensor_memory import host_copy
+from .._tensor_memory import as_floats, host_buffer, host_copy, record_gpu_work
 from .job import Job
 
 T = TypeVar("T")
@@ -104,10 +104,13 @@ class ElasticProcessGroup(ProcessGroup):
         payload: Callable[[], bytes] = bytes,
         **fields: Any,
     ) -> T:
-        """Call `Job.run_for_script`. All groups share one connection, so the operation must name its group."""
-        suffix = f" in process group {self._number}" if self._number else ""
+        """Call `Job.run_for_script` with this group's timeout."""
         with self._job.waiting_at_least(self.timeout):
-            return self._job.run_for_script(operation + suffix, collectives, payload, **fields)
+            return self._job.run_for_script(self._qualify(operation), collectives, payload, **fields)
+
+    def _qualify(self, operation: str) -> str:
+        """Add this group's number, because all groups share one connection."""
+        return f"{operation} in process group {self._number}" if self._number else operation
 
     # PyTorch would store the name and the description in a native backend, which this group does not have.
     def setGroupName(self, name: str) -> None:
@@ -172,6 +175,8 @@ class ElasticProcessGroup(ProcessGroup):
     @_with_overloads
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         op = ReduceOp.SUM if opts is None else opts.reduceOp
+        if len(tensors) == 1 and op == ReduceOp.SUM and self._can_overlap(tensors[0]):
+            return self._sum_in_background(tensors[0])
         return _finish(tensors, [self._reduce("all_reduce", tensor, op) for tensor in tensors])
 
     allreduce_coalesced = allreduce
@@ -319,6 +324,40 @@ class ElasticProcessGroup(ProcessGroup):
             self._check_padding(tensor.detach().cpu(), total, parts, len(headers))
         return self._scale_up(total, headers)
 
+    def _can_overlap(self, tensor: Tensor) -> bool:
+        """Return whether `tensor` is a bucket of DDP that is worth summing while the backward pass continues."""
+        job = self._job
+        if tensor.layout != torch.strided or not tensor.is_floating_point() or tensor.numel() <= _MAX_GATHERED_SUM:
+            return False
+        if self.timeout is not None or job.settings.replaces_reduction or job.is_in_collective:
+            return False
+        return job.benefits_from_overlap and _is_called_by_reducer()
+
+    def _sum_in_background(self, bucket: Tensor) -> Any:
+        """Start a sum that completes at the end of the backward pass, just before DDP waits for it."""
+        job, wide = self._job, torch.promote_types(bucket.dtype, torch.float32)
+        values = bucket.detach()
+        if not values.is_cpu or values.dtype != wide:
+            values = host_buffer(bucket.shape, wide, for_gpu=bucket.is_cuda).copy_(values, non_blocking=bucket.is_cuda)
+        await_values = record_gpu_work([bucket])
+        total = host_buffer(bucket.shape, wide, for_gpu=bucket.is_cuda)
+        future: Any = torch.futures.Future()
+
+        def sum_values(headers: list[Header]) -> list[Header]:
+            await_values()
+            job.group.reduce([(as_floats(values), as_floats(total))], is_mean=False)
+            return headers
+
+        def finish(headers: list[Header]) -> None:
+            bucket.data.copy_(total if len(headers) == self.size() else self._scale_up(total, headers))
+            future.set_result([bucket])
+
+        job.has_reduced_floats = True
+        job.run_in_background(self._qualify(_describe("all_reduce SUM", bucket)), sum_values, finish)
+        # Every bucket queues a callback, because the last one may belong to the nested pass of a checkpointed layer.
+        torch.autograd.Variable._execution_engine.queue_callback(eager(job.finish_background))
+        return _create_work_from_future(future)
+
     def _check_padding(self, own: Tensor, total: Tensor, parts: dict[int, Tensor], survivors: int) -> None:
         """Warn if a sum seems to gather or broadcast values. The `parts` of a large sum are unknown."""
         if _is_padded_gather(own, total, survivors, self.size()):
@@ -350,6 +389,17 @@ class ElasticProcessGroup(ProcessGroup):
         # Within `ddp.join()`, DDP has divided by the scaled number of ranks with data, which it rounds down.
         counted = max(1, sum(header["is_counted"] for header in headers))
         return total.mul_(counted * size // survivors).div_(counted)
+
+
+def _is_called_by_reducer() -> bool:
+    """Return whether DDP's native gradient hook has called the group. Python code could wait for the result at once."""
+    node = torch._C._current_autograd_node()
+    if node is None or not node.name().endswith("AccumulateGrad"):
+        return False
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    # The backward pass of a GPU runs in a thread without other Python frames.
+    callers = (module for module in modules if module != __name__ and not module.startswith("torch._dynamo."))
+    return bool(next(callers, "torch.autograd").startswith("torch.autograd"))
 
 
 def _is_padded_gather(own: Tensor, total: Tensor, survivors: int, size: int) -> bool:
