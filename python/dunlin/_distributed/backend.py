@@ -39,7 +39,7 @@ from .compression import Compression
 from .connection import connect
 from .job import Job
 from .local_sgd import LocalSgd
-from .process_group import NAME, ElasticProcessGroup, completed, is_called_from, unsupported
+from .process_group import NAME, ElasticProcessGroup, is_called_from, unsupported
 from .settings import Settings
 
 _LOG = logging.getLogger("dunlin")
@@ -386,14 +386,15 @@ def _subclasses(base: type) -> set[type]:
     return set(direct).union(*map(_subclasses, direct))
 
 
-def _register_hook(ddp: Any, reduce: Callable[[Any], torch.Tensor]) -> None:
+def _register_hook(ddp: Any, reduce: Callable[[Any], Any]) -> None:
+    """Make `ddp` call `reduce` for each bucket. It must return a future."""
     ddp.register_comm_hook(reduce, _run_hook)
     # This list is copied and pickled with the wrapper. As with any hook, a copy uses the plain all-reduce.
     ddp._comm_hooks[-1] = _run_hook, None
 
 
-def _run_hook(reduce: Callable[[Any], torch.Tensor], bucket: Any) -> Any:
-    return completed(reduce(bucket))
+def _run_hook(reduce: Callable[[Any], Any], bucket: Any) -> Any:
+    return reduce(bucket)
 
 
 # DistributedDataParallel rejects a hook whose annotations are strings.

@@ -23,6 +23,9 @@ from .._tensor_summary import magnitude
 from .job import Job
 from .process_group import ElasticProcessGroup
 
+#: The mean of a bucket, and the new residuals by the position of their parameter, or ``None`` after an overflow.
+_Mean = tuple[Tensor, dict[int, NDArray[np.float32]] | None]
+
 
 class Compression:
     """The ``allreduce`` strategy with ``--compression``."""
@@ -34,6 +37,8 @@ class Compression:
         self._feedback = WeakIdKeyDictionary()
         #: The IDs of the parameters that a backward pass has reached since their last reduction.
         self._reached: set[int] = set()
+        #: The index of the latest bucket, and whether a bucket of its backward pass has had an infinite gradient.
+        self._latest_bucket, self._has_overflowed = 0, False
         self._may_skip_parameters = ddp.find_unused_parameters
         for parameter in ddp.module.parameters():
             self._feedback[parameter] = ErrorFeedback()
@@ -57,9 +62,12 @@ class Compression:
         if feedback and self._job.settings.compression == "top":
             check_optimizer(self._job.group, optimizer, feedback)
 
-    def reduce_bucket(self, bucket: Any) -> Tensor:
-        """Return the mean of the gradients in `bucket` over the surviving ranks."""
-        gradients, parameters = bucket.buffer(), bucket.parameters()
+    def reduce_bucket(self, bucket: Any) -> Any:
+        """Return a future for the mean of the gradients in `bucket` over the surviving ranks."""
+        gradients, parameters, is_last = bucket.buffer(), bucket.parameters(), bucket.is_last()
+        if bucket.index() <= self._latest_bucket:  # A new backward pass has begun.
+            self._has_overflowed = False
+        self._latest_bucket = bucket.index()
         dtype = parameters[0].dtype  # The buffer of complex gradients is real.
         if gradients.is_sparse or dtype not in (torch.float32, torch.float16, torch.bfloat16):
             raise NotImplementedError(
@@ -73,8 +81,9 @@ class Compression:
         for parameter, each, is_reached in zip(parameters, feedback, reached, strict=True):
             if not is_reached:
                 each.undo_if_discarded(parameter.grad)
+        carried = [each.residual for each in feedback]
 
-        def average(headers: list[Header]) -> tuple[Tensor, dict[int, NDArray[np.float32]] | None]:
+        def average(headers: list[Header]) -> _Mean:
             total = host_copy(gradients, torch.float32)
             divisor = max(1, sum(header["is_counted"] for header in headers))
             bounds = np.sum([header["magnitudes"] for header in headers], axis=0)
@@ -87,31 +96,33 @@ class Compression:
             if overflows or is_exact or (self._may_skip_parameters and is_stale.any()):
                 self._job.group.sum(total.numpy())
                 return total.div_(divisor), None if overflows else {}
-            previous = [each.residual if is_used else None for each, is_used in zip(feedback, used, strict=True)]
+            previous = [residual if is_used else None for residual, is_used in zip(carried, used, strict=True)]
             residuals = self._job.group.sum_quantized(total.numpy(), sizes, previous, bounds.max())
             for part in total.div_(divisor).split(sizes):
                 mark_as_averaged(part.numpy())
             return total, {index: residual for index, residual in enumerate(residuals) if used[index]}
 
+        def finish(result: _Mean) -> Tensor:
+            mean, residuals = result
+            self._has_overflowed |= residuals is None
+            for index, residual in (residuals or {}).items():
+                feedback[index].residual = residual
+            for each in self._feedback.values() if self._has_overflowed else []:
+                each.reset()  # GradScaler now lowers its scale, which would inflate the residuals.
+            gradients.copy_(mean)
+            if self._job.settings.compression == "top":
+                for each, part in zip(feedback, gradients.split(sizes), strict=True):
+                    each.clipping.record_mean(part)
+                if is_last:
+                    check_updates(self._job.group, list(self._feedback.values()))
+            return gradients
+
         operation = f"the all_reduce of {gradients.numel()} gradients"
         magnitudes = list(map(magnitude, gradients.split(sizes)))
         quantizes = can_quantize(self._job.group, self._job.settings.compression, feedback)
-        mean, residuals = self._process_group.run(
-            operation, average, magnitudes=magnitudes, quantizes=quantizes, reached=reached
+        return self._process_group.run_for_bucket(
+            operation, average, finish, magnitudes=magnitudes, quantizes=quantizes, reached=reached
         )
-        if residuals is None:
-            for each in self._feedback.values():
-                each.reset()  # GradScaler now lowers its scale, which would inflate the residuals.
-        else:
-            for index, residual in residuals.items():
-                feedback[index].residual = residual
-        gradients.copy_(mean)
-        if self._job.settings.compression == "top":
-            for each, part in zip(feedback, gradients.split(sizes), strict=True):
-                each.clipping.record_mean(part)
-            if bucket.is_last():
-                check_updates(self._job.group, list(self._feedback.values()))
-        return gradients
 
     def _parameters_of(self, optimizer: Optimizer) -> Iterable[Tensor]:
         return filter(self._feedback.__contains__, optimized_parameters(optimizer))

@@ -67,8 +67,10 @@ class Job:
         #: Whether all ranks have left together, so that none of them can notice a failure.
         self.has_finished = False
         self.failure: JobFailed | None = None
-        #: Whether the ranks are on several hosts. Within one, communication would only take cores from computation.
-        self.benefits_from_overlap = group.member.can_overlap(sys.maxsize)
+        # Within one host, communication would only take cores from computation. Compression is meant for several.
+        has_network = settings.compression != "f32" or group.member.can_overlap(sys.maxsize)
+        #: Whether gradients are reduced during the backward pass.
+        self.overlaps = has_network and not settings.options.interval
         self._lock, self._must_stop = RLock(), False
         #: The operations of `run_in_background`, each with the function that receives its result.
         self._unfinished = deque[tuple[Future[Any], Callable[[Any], None]]]()
@@ -116,7 +118,7 @@ class Job:
             return self._transact(operation, collectives, payload, fields)
 
     def run_in_background(
-        self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], None]
+        self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], None], **fields: Any
     ) -> None:
         """Start `run` in another thread. The next `communicating` waits for it, and calls `finish` or raises.
 
@@ -129,7 +131,7 @@ class Job:
             def transact() -> T:
                 if previous is not None:
                     previous.result()  # The group is unusable if that has raised.
-                return self._transact(operation, collectives, bytes, {})
+                return self._transact(operation, collectives, bytes, fields)
 
             self._unfinished.append((self.group.background.submit(transact), finish))
 

@@ -29,6 +29,7 @@ from .._parallel.replica import Replica, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .idle import IdleParameters
 from .job import AVERAGE_REQUEST, Job
+from .process_group import completed
 from .swaps import TrainedWeights
 
 #: The share of a model's trained weights from which evaluating a module counts as evaluating the model.
@@ -147,11 +148,11 @@ class LocalSgd:
                 tensor.grad_fn.register_prehook(on_backward)
                 self._set_in_pass(model, False)  # For an output of an unknown type, `reduce_bucket` ends the pass.
 
-    def reduce_bucket(self, model: ref[nn.Module], bucket: Any) -> Tensor:
-        """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
+    def reduce_bucket(self, model: ref[nn.Module], bucket: Any) -> Any:
+        """Return a future with the unchanged gradients in a bucket of ``DistributedDataParallel``."""
         self._has_gradients = True
         self._track_backward(model())
-        return bucket.buffer()
+        return completed(bucket.buffer())
 
     def reject_master_weights(self, optimizer: Optimizer, all_optimizers: Iterable[Optimizer]) -> None:
         """Raise if `optimizer`, which has no parameter of the model, trains it through master weights."""

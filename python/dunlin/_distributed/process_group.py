@@ -19,7 +19,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from .._parallel.group import Header
 from .._parallel.hooks import eager
-from .._tensor_memory import as_floats, host_buffer, host_copy, record_gpu_work
+from .._tensor_memory import as_floats, host_buffer, host_copy
 from .job import Job
 
 T = TypeVar("T")
@@ -108,6 +108,21 @@ class ElasticProcessGroup(ProcessGroup):
         with self._job.waiting_at_least(self.timeout):
             return self._job.run_for_script(self._qualify(operation), collectives, payload, **fields)
 
+    def run_for_bucket(
+        self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], object], **fields: Any
+    ) -> Any:
+        """Return a future for what `finish` makes of the result of `run`. The backward pass may continue meanwhile."""
+        if not self._can_overlap():
+            return completed(finish(self.run(operation, collectives, **fields)))
+        job, future = self._job, torch.futures.Future()
+        job.run_in_background(
+            self._qualify(operation), collectives, lambda result: future.set_result(finish(result)), **fields
+        )
+        # This callback precedes the one in which DDP waits. Every bucket queues it, because the last one may belong to
+        # the nested pass of a checkpointed layer.
+        torch.autograd.Variable._execution_engine.queue_callback(eager(job.finish_background))
+        return future
+
     def _qualify(self, operation: str) -> str:
         """Add this group's number, because all groups share one connection."""
         return f"{operation} in process group {self._number}" if self._number else operation
@@ -175,8 +190,8 @@ class ElasticProcessGroup(ProcessGroup):
     @_with_overloads
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         op = ReduceOp.SUM if opts is None else opts.reduceOp
-        if len(tensors) == 1 and op == ReduceOp.SUM and self._can_overlap(tensors[0]):
-            return self._sum_in_background(tensors[0])
+        if len(tensors) == 1 and op == ReduceOp.SUM and _is_large(tensors[0]) and self._can_overlap():
+            return _create_work_from_future(self._sum_bucket(tensors[0]))
         return _finish(tensors, [self._reduce("all_reduce", tensor, op) for tensor in tensors])
 
     allreduce_coalesced = allreduce
@@ -312,7 +327,7 @@ class ElasticProcessGroup(ProcessGroup):
             parts = {header["rank"]: _from_bytes(header["payload"], tensor).to(wide) for header in headers}
             return reduce(_REDUCTIONS[kind], parts.values()), parts, headers
 
-        if is_sum and tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM:
+        if is_sum and _is_large(tensor):
             total, parts, headers = self.run(operation, sum_values)
         else:
             total, parts, headers = self.run(operation, combine_payloads, partial(_to_bytes, tensor))
@@ -324,39 +339,27 @@ class ElasticProcessGroup(ProcessGroup):
             self._check_padding(tensor.detach().cpu(), total, parts, len(headers))
         return self._scale_up(total, headers)
 
-    def _can_overlap(self, tensor: Tensor) -> bool:
-        """Return whether `tensor` is a bucket of DDP that is worth summing while the backward pass continues."""
+    def _can_overlap(self) -> bool:
+        """Return whether the caller is DDP, which needs the result only at the end of the backward pass."""
         job = self._job
-        if tensor.layout != torch.strided or not tensor.is_floating_point() or tensor.numel() <= _MAX_GATHERED_SUM:
-            return False
-        if self.timeout is not None or job.settings.replaces_reduction or job.is_in_collective:
-            return False
-        return job.benefits_from_overlap and _is_called_by_reducer()
+        return job.overlaps and self.timeout is None and _is_called_by_reducer() and not job.is_in_collective
 
-    def _sum_in_background(self, bucket: Tensor) -> Any:
-        """Start a sum that completes at the end of the backward pass, just before DDP waits for it."""
-        job, wide = self._job, torch.promote_types(bucket.dtype, torch.float32)
-        values = bucket.detach()
-        if not values.is_cpu or values.dtype != wide:
-            values = host_buffer(bucket.shape, wide, for_gpu=bucket.is_cuda).copy_(values, non_blocking=bucket.is_cuda)
-        await_values = record_gpu_work([bucket])
+    def _sum_bucket(self, bucket: Tensor) -> Any:
+        """Return a future for the result of `_reduce`."""
+        operation, wide = _describe("all_reduce SUM", bucket), torch.promote_types(bucket.dtype, torch.float32)
+        values = bucket if bucket.is_cpu and bucket.dtype == wide else host_copy(bucket, wide)
         total = host_buffer(bucket.shape, wide, for_gpu=bucket.is_cuda)
-        future: Any = torch.futures.Future()
 
         def sum_values(headers: list[Header]) -> list[Header]:
-            await_values()
-            job.group.reduce([(as_floats(values), as_floats(total))], is_mean=False)
+            self._job.group.reduce([(as_floats(values), as_floats(total))], is_mean=False)
             return headers
 
-        def finish(headers: list[Header]) -> None:
+        def finish(headers: list[Header]) -> list[Tensor]:
             bucket.data.copy_(total if len(headers) == self.size() else self._scale_up(total, headers))
-            future.set_result([bucket])
+            return [bucket]
 
-        job.has_reduced_floats = True
-        job.run_in_background(self._qualify(_describe("all_reduce SUM", bucket)), sum_values, finish)
-        # Every bucket queues a callback, because the last one may belong to the nested pass of a checkpointed layer.
-        torch.autograd.Variable._execution_engine.queue_callback(eager(job.finish_background))
-        return _create_work_from_future(future)
+        self._job.has_reduced_floats = True
+        return self.run_for_bucket(operation, sum_values, finish)
 
     def _check_padding(self, own: Tensor, total: Tensor, parts: dict[int, Tensor], survivors: int) -> None:
         """Warn if a sum seems to gather or broadcast values. The `parts` of a large sum are unknown."""
@@ -391,14 +394,19 @@ class ElasticProcessGroup(ProcessGroup):
         return total.mul_(counted * size // survivors).div_(counted)
 
 
+def _is_large(tensor: Tensor) -> bool:
+    """Return whether a sum of `tensor` needs an all-reduce, instead of being sent with the headers."""
+    return bool(tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM)
+
+
 def _is_called_by_reducer() -> bool:
-    """Return whether DDP's native gradient hook has called the group. Python code could wait for the result at once."""
+    """Return whether DDP's native gradient hook is the caller. A script's hook could wait for the result at once."""
     node = torch._C._current_autograd_node()
     if node is None or not node.name().endswith("AccumulateGrad"):
         return False
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
     # The backward pass of a GPU runs in a thread without other Python frames.
-    callers = (module for module in modules if module != __name__ and not module.startswith("torch._dynamo."))
+    callers = (module for module in modules if not module.startswith((f"{__package__}.", "torch._dynamo.")))
     return bool(next(callers, "torch.autograd").startswith("torch.autograd"))
 
 

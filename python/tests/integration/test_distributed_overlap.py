@@ -2,7 +2,7 @@
 
 import signal
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import torch
@@ -93,8 +93,33 @@ def delay_rank_1(rank, layer):
         await_all_ranks()
 
 
-def test_a_backward_pass_does_not_wait_for_the_other_ranks():
-    assert_identical(launch(in_group, Settings(), train_with, delay_rank_1, address=REMOTE))
+@pytest.mark.parametrize("compression", ["f32", "top"])
+def test_a_backward_pass_does_not_wait_for_the_other_ranks(compression):
+    assert_identical(launch(in_group, Settings(compression=compression), train_with, delay_rank_1, address=REMOTE))
+
+
+def gradients_after_an_overflow(overlaps):
+    """Return the gradients of a pass that overflows in its first bucket, and of the next, in which they are tiny."""
+    dist.group.WORLD._job.overlaps = overlaps
+    model, results = Layers(), []
+    ddp, optimizer = wrap(model), torch.optim.SGD(model.parameters(), lr=0)
+    for index, factors in enumerate([(1, 1), (1, 1), (1, torch.inf), (1e-20, 1e-20)]):
+        with ExitStack() as hooks:
+            for parameter in model.parameters():
+                factor = factors[parameter is model[-1].weight]
+                hooks.enter_context(parameter.register_hook(lambda gradient, factor=factor: gradient * factor))
+            step(ddp, optimizer, index)
+        results.append(torch.cat([parameter.grad.flatten() for parameter in model.parameters()]))
+        model[-1].weight.data.nan_to_num_(0)
+    return results
+
+
+def test_compression_gives_the_synchronous_result_and_an_overflow_clears_the_residuals_of_all_buckets():
+    arguments = in_group, Settings(compression="top"), gradients_after_an_overflow
+    (*overlapped, overflowed, last), (*synchronous, _, _) = launch(*arguments, True)[0], launch(*arguments, False)[0]
+    assert_identical([overlapped, synchronous])
+    assert not overflowed.isfinite().all()
+    assert 0 < last.abs().max() < 1e-20
 
 
 def kill_rank_1_before_its_buckets(rank, layer):
