@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial, reduce, wraps
 from typing import Any, NoReturn, TypeVar
+from weakref import ref
 
 import numpy as np
 import torch
@@ -114,13 +115,20 @@ class ElasticProcessGroup(ProcessGroup):
         """Return a future for what `finish` makes of the result of `run`. The backward pass may continue meanwhile."""
         if not self._can_overlap():
             return completed(finish(self.run(operation, collectives, **fields)))
-        job, future = self._job, torch.futures.Future()
-        job.run_in_background(
-            self._qualify(operation), collectives, lambda result: future.set_result(finish(result)), **fields
-        )
-        # This callback precedes the one in which DDP waits. Every bucket queues it, because the last one may belong to
-        # the nested pass of a checkpointed layer.
-        torch.autograd.Variable._execution_engine.queue_callback(eager(job.finish_background))
+        future: Any = torch.futures.Future()
+        # This callback precedes the one in which DDP waits. Every bucket queues one, because the last may belong to the
+        # nested pass of a checkpointed layer. The engine frees it if the pass raises.
+        callback = partial(eager(self._job.finish_background))
+        queued = ref(callback)
+
+        def complete(result: T) -> None:
+            if queued() is None:  # The script may have cleared or reused the bucket since.
+                future.set_exception(RuntimeError(f"dunlin: {operation} belongs to a backward pass that has failed"))
+            else:
+                future.set_result(finish(result))
+
+        self._job.run_in_background(self._qualify(operation), collectives, complete, **fields)
+        torch.autograd.Variable._execution_engine.queue_callback(callback)
         return future
 
     def _qualify(self, operation: str) -> str:

@@ -2,7 +2,9 @@
 
 import signal
 import sys
+from concurrent.futures import wait
 from contextlib import ExitStack, nullcontext
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -75,6 +77,30 @@ def train_with_each_feature():
 def test_the_results_equal_those_of_gloo():
     overlapped = launch(in_group, Settings(), train_with_each_feature, address=REMOTE)
     assert_identical([overlapped, launch(in_group, None, train_with_each_feature)])
+
+
+def gradients_after_a_caught_exception():
+    """Return the gradients, which are views of DDP's buckets, after a collective that follows clearing them."""
+
+    def raise_in_the_first_layer(layer):
+        if layer == 0:
+            raise MemoryError
+
+    model = Layers()
+    ddp, optimizer = wrap(model, gradient_as_bucket_view=True), sgd(model)
+    for _ in range(2):
+        step(ddp, optimizer, 0)
+    with patch.object(model, "on_gradient", raise_in_the_first_layer), pytest.raises(MemoryError):
+        step(ddp, optimizer, 1)
+    assert wait([future for future, _ in dist.group.WORLD._job._unfinished], 60).done
+    optimizer.zero_grad(set_to_none=False)
+    dist.barrier()
+    return [parameter.grad for layer in list(model)[1:] for parameter in layer.parameters()]
+
+
+def test_the_sums_of_a_failed_pass_do_not_overwrite_cleared_gradients():
+    for gradients in launch(in_group, Settings(), gradients_after_a_caught_exception, address=REMOTE):
+        assert not any(gradient.any() for gradient in gradients)
 
 
 def train_with(fault):
