@@ -58,8 +58,9 @@ fn check_stall_detection(cluster: &Cluster, timeout: Duration) {
                     .unwrap_err()
                     .to_string();
                 assert!(error.contains("for rank 1 (an answer)"), "waiter {waiter}: {error}");
+                let blames = |text: &str| error.contains(&format!("rank 1 (lane 5 at clock 0) {text}"));
                 assert!(
-                    error.contains("rank 1 (lane 5 at clock 0) last made progress"),
+                    blames("last made progress") || blames("has shown no progress"),
                     "waiter {waiter}: {error}"
                 );
             });

@@ -142,6 +142,10 @@ impl Comm {
         let name = RankProgress { rank: self.link.rank_id(peer.rank), ..peer.clone() };
         match peer.doing {
             Activity::Ended => format!("; {name} has already finished"),
+            // Ranks other than 0 watch their peers only during a long wait, and know nothing of earlier progress.
+            Activity::Works if Some(peer.rank) == from && peer.moved_at == Time(0) => {
+                format!("; {name} has shown no progress")
+            }
             Activity::Works if Some(peer.rank) == from => {
                 let seconds = self.now().since(peer.moved_at).as_secs_f64();
                 format!("; {name} last made progress {seconds:.1} s ago")

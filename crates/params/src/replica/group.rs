@@ -167,7 +167,7 @@ impl LaneGroup<'_> {
         loop {
             let owner = self.hosting.owner(from);
             let start = self.comm.now();
-            let message = self.comm.recv(LANE_MESSAGES, Some(owner), "the parameters of another lane")?;
+            let message = self.comm.recv(LANE_MESSAGES, Some(owner), "its gradients or parameters")?;
             self.post.report.blocked_seconds += self.comm.now().since(start).as_secs_f64();
             let incoming = self.parse_message(message)?;
             match is_match(&incoming) {
