@@ -12,7 +12,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from .._tensor_memory import record_gpu_work
 from .._tensor_summary import magnitude
 from .._torch_state import dumps, loads
 from .error_feedback import mark_as_averaged
@@ -80,7 +79,6 @@ class Reduction:
         """Replace the local gradients with the means."""
         for slot in self._dense:
             slot.buffer.store(slot.parameter)
-        record_gpu_work(slot.parameter for slot in self._dense)()
         for slot, residual in self._residuals.items():
             slot.feedback.residual = residual
         for slot in self._overflowed:
@@ -91,9 +89,7 @@ class Reduction:
             slot.local_version, slot.is_averaged = None, True
 
     def _load(self, slots: list[Slot]) -> list[Segment]:
-        segments = [slot.buffer.load(slot.parameter, contributes=self._contributes, copies=False) for slot in slots]
-        record_gpu_work(slot.parameter for slot in slots)()
-        return segments
+        return [slot.buffer.load(slot.parameter, contributes=self._contributes, copies=False) for slot in slots]
 
     def _average_exactly(self, slots: list[Slot]) -> None:
         all_contribute = self._divisor == len(self._group.members)

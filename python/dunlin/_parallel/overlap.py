@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
-from typing import NamedTuple
 
 from torch import Tensor
 
-from .._tensor_memory import record_gpu_work
 from .._worker_log import waiting
 from .gradients import partition
 from .group import Group, Interrupted, Segment
@@ -23,12 +20,6 @@ from .replica import Slot, digest
 
 #: The operation in the header with which a worker proposes overlap.
 PROPOSAL = "overlap"
-
-
-class _Bucket(NamedTuple):
-    segments: list[Segment]
-    #: Returns once the segments have arrived from the GPU. The backward pass continues meanwhile.
-    wait: Callable[[], None]
 
 
 class Overlap:
@@ -40,8 +31,7 @@ class Overlap:
         self._ready: set[Slot] = set()
         #: Each gradient and its version counter, when it was sent.
         self._sent: dict[Slot, tuple[Tensor | None, int]] = {}
-        self._queue = SimpleQueue[_Bucket | None]()
-        self._buckets: list[_Bucket] = []
+        self._queue = SimpleQueue[list[Segment] | None]()
         plan = digest([f"{slot.name} {slot.parameter.shape} {slot.parameter.dtype}" for slot in order])
         self._is_complete = group.background.submit(partial(self._average_buckets, plan))
 
@@ -60,8 +50,6 @@ class Overlap:
         self._queue.put(None)
         with waiting:
             is_complete = self._is_complete.result()
-        for bucket in [] if is_complete else self._buckets:
-            bucket.wait()  # The buffers are about to be reused.
         is_valid = is_complete and all(
             slot.parameter.grad is gradient and _version(slot) == version
             for slot, (gradient, version) in self._sent.items()
@@ -71,9 +59,7 @@ class Overlap:
     def _send(self) -> None:
         slots = self._unsent.popleft()
         self._sent |= {slot: (slot.parameter.grad, _version(slot)) for slot in slots}
-        segments = [slot.buffer.load(slot.parameter) for slot in slots]
-        self._buckets.append(_Bucket(segments, record_gpu_work(slot.parameter for slot in slots)))
-        self._queue.put(self._buckets[-1])
+        self._queue.put([slot.buffer.load(slot.parameter) for slot in slots])
         os.sched_yield()  # If all cores are busy, the link would otherwise idle until this thread's time slice ends.
 
     def _average_buckets(self, plan: int) -> bool:
@@ -83,8 +69,7 @@ class Overlap:
             if any(header.get("plan") != plan for header in headers):
                 return False
             while (bucket := self._queue.get()) is not None:
-                bucket.wait()
-                self._group.reduce(bucket.segments, is_mean=True)
+                self._group.reduce(bucket, is_mean=True)
         except Interrupted:
             return False  # The transaction will be repeated.
         return True
