@@ -59,8 +59,10 @@ fn check_stall_detection(cluster: &Cluster, timeout: Duration) {
                     .to_string();
                 assert!(error.contains("for rank 1 (an answer)"), "waiter {waiter}: {error}");
                 let blames = |text: &str| error.contains(&format!("rank 1 (lane 5 at clock 0) {text}"));
+                // A process may receive its first report about rank 1 only after the last progress.
+                let may_not_know = matches!(cluster, Cluster::Processes(_));
                 assert!(
-                    blames("last made progress") || blames("has shown no progress"),
+                    blames("last made progress") || may_not_know && blames("has shown no progress"),
                     "waiter {waiter}: {error}"
                 );
             });

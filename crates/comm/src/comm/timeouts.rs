@@ -140,10 +140,11 @@ impl Comm {
     fn diagnosis(&self, from: Option<usize>) -> String {
         let Some(peer) = self.stalled_peer(from) else { return String::new() };
         let name = RankProgress { rank: self.link.rank_id(peer.rank), ..peer.clone() };
+        // Processes learn of progress from heartbeats, and the first one does not say when it was made.
+        let is_time_unknown = peer.moved_at == Time(0) && !self.locality().is_one_process();
         match peer.doing {
             Activity::Ended => format!("; {name} has already finished"),
-            // Ranks other than 0 watch their peers only during a long wait, and know nothing of earlier progress.
-            Activity::Works if Some(peer.rank) == from && peer.moved_at == Time(0) => {
+            Activity::Works if Some(peer.rank) == from && is_time_unknown => {
                 format!("; {name} has shown no progress")
             }
             Activity::Works if Some(peer.rank) == from => {
