@@ -92,6 +92,7 @@ class ElasticProcessGroup(ProcessGroup):
         super().__init__(job.group.rank, job.world_size)
         self._job, self._on_shutdown = job, on_shutdown
         self._group_name = self._group_desc = ""
+        self._finish_background = eager(job.finish_background)
         #: The timeout that the script has passed to ``new_group``.
         self.timeout: timedelta | None = None
         #: The failed ranks and the result of the last gather, if that could have been one of tensor shapes.
@@ -118,7 +119,7 @@ class ElasticProcessGroup(ProcessGroup):
         future: Any = torch.futures.Future()
         # This callback precedes the one in which DDP waits. Every bucket queues one, because the last may belong to the
         # nested pass of a checkpointed layer. The engine frees it if the pass raises.
-        callback = partial(eager(self._job.finish_background))
+        callback = partial(self._finish_background)
         queued = ref(callback)
 
         def complete(result: T) -> None:

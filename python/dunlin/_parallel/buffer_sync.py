@@ -23,7 +23,8 @@ _Coalesced = list[tuple[list[str], Tensor]]
 
 def describe(buffers: dict[str, Tensor]) -> Header:
     """Return the header field that the other functions need from this worker."""
-    values = _split(_coalesce(buffers), buffers, "cpu")
+    on_gpu = {name: buffer for name, buffer in buffers.items() if not buffer.is_cpu}
+    values = buffers | _split(_coalesce(on_gpu), on_gpu, "cpu")
     return {"buffers": {name: [list(buffer.shape), checksum(values[name])] for name, buffer in buffers.items()}}
 
 
