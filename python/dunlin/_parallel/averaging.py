@@ -5,11 +5,9 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import filterfalse
-from typing import NamedTuple
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -19,11 +17,12 @@ from torch.optim import SGD, Optimizer
 
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
-from . import buffer_sync, consistency, outer_momentum, schedulers, state
+from . import buffer_sync, consistency, outer_momentum, state
 from .flat_parameters import FlatParameters, split
 from .group import Group, Header, Options
 from .hooks import Closure, eager
 from .load_detector import LoadDetector
+from .rate_check import RateCheck
 from .replica import Replica, Slot, has_values
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
@@ -38,14 +37,6 @@ def check_supported(model: nn.Module, strategy: str) -> None:
                 f"join: parameter {name} is {parameter.dtype}, but strategy {strategy!r} needs torch.float32; "
                 "use strategy='allreduce', or float32 parameters with torch.autocast"
             )
-
-
-class _Rates(NamedTuple):
-    """The learning rates of an optimizer step."""
-
-    values: list[float | None]
-    epochs: list[Epoch]
-    positions: Mapping[schedulers.Scheduler, int]
 
 
 class Averaging(Strategy):
@@ -67,22 +58,22 @@ class Averaging(Strategy):
         self._was_reset = False
         self._weight_copies = WeightCopyCheck(group, options.strategy)
         self._is_between_steps = False
-        #: The learning rates of each optimizer's latest step.
-        self._learning_rates = WeakKeyDictionary[Optimizer, _Rates]()
+        self._rates = RateCheck(group, replica, options)
 
     @property
     def _views(self) -> dict[Slot, Tensor]:
         return self._flat.views
 
     def snapshot(self) -> state.State:
-        return super().snapshot() | {"trained": [slot.name for slot in self._trained_slots]}
+        trained = [slot.name for slot in self._trained_slots]
+        return super().snapshot() | {"trained": trained, "total_rate": self._rates.total}
 
     def catch_up(self, snapshot: state.State) -> None:
         super().catch_up(snapshot)
         self._trained_elsewhere = set(snapshot["trained"])
         self._loads = LoadDetector()
         self._has_stepped = self._is_between_steps = False
-        self._learning_rates.clear()
+        self._rates = RateCheck(self.group, self.replica, self.options, snapshot["total_rate"])
 
     def models_changed(self) -> None:
         optimized = {
@@ -188,9 +179,10 @@ class Averaging(Strategy):
         self.group.refresh()
         members = self.group.members_at_step if self.options.splits_batches else sorted(self.group.members)
         self.sampler.commit(members)
-        # A schedule may have state that was not copied, and that no longer shows in the rates at the end of training.
+        # A late joiner's schedule may have state that was not copied. Gossip has no barrier at which to check.
         if may_average and self.options.interval and self.group.late_joiners.intersection(members):
-            self._warn_about_rates(self.group.transaction(lambda: self.group.gather_headers(**self._describe_rates())))
+            fields = self._rates.describe(self.steps)
+            self._rates.compare(self.group.transaction(lambda: self.group.gather_headers(**fields)))
         if not self.sampler.current:
             self._can_admit()  # Called for its warning: without a loader, a waiting worker cannot be admitted.
 
@@ -245,7 +237,7 @@ class Averaging(Strategy):
     def _synchronize_unaveraged(self) -> None:
         """Copy the leader's frozen parameters, and warn if those or the learning rates differ."""
         frozen = {slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots}
-        fields = self._describe_rates() | buffer_sync.describe(frozen)
+        fields = self._rates.describe(self.steps) | buffer_sync.describe(frozen)
 
         def broadcast() -> tuple[list[Header], Callable[[], None]]:
             headers = sorted(self.group.gather_headers(**fields), key=lambda header: header["rank"])
@@ -260,29 +252,7 @@ class Averaging(Strategy):
                 f"{self.options.strategy!r} does not average it. mean() and leave() copy the leader's value. If the "
                 "loss uses it, as with a momentum encoder, call flock.mean() regularly or use strategy='allreduce'",
             )
-        self._warn_about_rates(headers)
-
-    def _describe_rates(self) -> Header:
-        latest = self._learning_rates
-        rates = {key: latest[each].values for key, each in self.replica.optimizers.items() if each in latest}
-        return {"steps": self.steps, "rates": rates}
-
-    def _warn_about_rates(self, headers: list[Header]) -> None:
-        """Warn if this worker has taken its latest step with other learning rates than the leader."""
-        leader, own = min(headers, key=lambda header: header["rank"]), self._describe_rates()
-        advice = (
-            "It joined late, so compute the rates only from the epoch, or from a scheduler's last_epoch"
-            if self.group.rank in self.group.late_joiners
-            else "Load the schedulers in all processes, and step them with the same metrics"
-        )
-        # Asynchronous workers may be at different points of one schedule.
-        for key, rates in leader["rates"].items() if leader["steps"] == self.steps else []:
-            if own["rates"].get(key, rates) != rates:
-                self.group.warn_once(
-                    "rates",
-                    f"flock.rank {self.group.rank} has trained with the learning rates {own['rates'][key]}, but the "
-                    f"leader with {rates}, and strategy {self.options.strategy!r} does not synchronize them. {advice}",
-                )
+        self._rates.compare(headers)
 
     def _warn_about_buffers(self, own: dict[str, Tensor], leaders: dict[str, Tensor]) -> None:
         """Warn if this worker has trained with other buffers than the leader. Caches may differ in shape."""
@@ -374,30 +344,7 @@ class Averaging(Strategy):
                     f"{self.options.strategy!r} does not support; give it to the optimizer from the start, as "
                     "float32, or use strategy='allreduce'"
                 )
-        self._check_learning_rates(optimizer)
-
-    def _check_learning_rates(self, optimizer: Optimizer) -> None:
-        """Fail a late joiner whose rates change within an epoch, unless they follow those of the other workers."""
-        rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
-        previous = self._learning_rates.get(optimizer)
-        is_late = self.group.rank in self.group.late_joiners
-        positions = schedulers.positions(self.copied_schedulers, optimizer) if is_late else {}
-        self._learning_rates[optimizer] = _Rates(rates, self.sampler.current, positions)
-        if not is_late or previous is None:
-            return
-        if previous.epochs != self.sampler.current or previous.values == rates:
-            return
-        # An asynchronous worker skips the rest of the epoch in which it joins.
-        if not self.options.splits_batches:
-            self.group.fail(
-                f"a process that joins late does not support per-batch schedulers under {self.options.strategy!r}; "
-                "step the scheduler once per epoch, or use 'allreduce', 'local' or 'diloco'"
-            )
-        if not schedulers.has_advanced_to(rates, previous.positions):
-            self.group.fail(
-                "this process joined late, so the learning rates that the script computes for each batch lag. Use a "
-                "scheduler of torch.optim.lr_scheduler, such as LambdaLR, and call its step() without an argument"
-            )
+        self._rates.record(optimizer, self.sampler.current, self.copied_schedulers)
 
     def _detect_loads(self) -> None:
         if self.options.averages_changes:

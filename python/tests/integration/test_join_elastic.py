@@ -228,11 +228,12 @@ def rates_with_a_replacement(strategy, schedule):
                 optimizers[-2].param_groups[0]["lr"] = 0.1 / len(rates)
             loss = 10.0 - epoch
         plateau.step(loss)
+    warnings.filterwarnings("error", ".*learning rates")
     flock.leave()
     return np.array(rates)
 
 
-@pytest.mark.parametrize("strategy", ["local:7", "diloco:7,momentum=0.5", "gossip:pairs"])
+@pytest.mark.parametrize("strategy", ["local:7", "diloco:7,momentum=0.5", "gossip:pairs", "auto"])
 def test_a_replacement_follows_the_schedulers_of_the_others(strategy):
     first, late = launch(rates_with_a_replacement, strategy, "schedulers", replace=True)
     assert 24 <= len(late) < len(first)
@@ -253,11 +254,11 @@ def test_a_replacement_rejects_learning_rates_that_would_lag(strategy, schedule,
     assert error in late
 
 
-def warnings_about_a_hidden_count():
+def warnings_about_a_hidden_count(strategy):
     """The schedule is constant at the end, so the rates of the replacement are wrong only in between."""
     messages, calls = [], iter(range(1, 100))
     warnings.showwarning = lambda message, *_: messages.append(str(message))
-    flock = dunlin.join(model := mlp(), optimizer := sgd(model), "local:3")
+    flock = dunlin.join(model := mlp(), optimizer := sgd(model), strategy)
     scheduler = lr_scheduler.LambdaLR(optimizer, lambda _: 1 / min(next(calls), 12))
     loader = flock.loader(classification(48), 2)
     for _ in range(4):
@@ -273,9 +274,14 @@ def warnings_about_a_hidden_count():
     return [message for message in messages if "learning rates" in message], optimizer.param_groups[0]["lr"]
 
 
-def test_a_replacement_warns_at_the_next_average_if_its_rates_differ():
-    (first, rate), ((late,), late_rate) = launch(warnings_about_a_hidden_count, replace=True)
+@pytest.mark.parametrize(
+    ("strategy", "difference"),
+    [("local:3", "but the leader with"), ("gossip:pairs", "in earlier steps"), ("auto", "in earlier steps")],
+)
+def test_a_replacement_warns_if_its_rates_have_differed(strategy, difference):
+    (first, rate), ((late,), late_rate) = launch(warnings_about_a_hidden_count, strategy, replace=True)
     assert (first, rate) == ([], late_rate)
+    assert difference in late
     assert "It joined late" in late
 
 
