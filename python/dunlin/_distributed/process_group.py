@@ -114,8 +114,13 @@ class ElasticProcessGroup(ProcessGroup):
         self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], object], **fields: Any
     ) -> Any:
         """Return a future for what `finish` makes of the result of `run`. The backward pass may continue meanwhile."""
-        if not self._can_overlap():
-            return completed(finish(self.run(operation, collectives, **fields)))
+        if self._can_overlap():
+            return self._run_in_background(operation, collectives, finish, **fields)
+        return completed(finish(self.run(operation, collectives, **fields)))
+
+    def _run_in_background(
+        self, operation: str, collectives: Callable[[list[Header]], T], finish: Callable[[T], object], **fields: Any
+    ) -> Any:
         future: Any = torch.futures.Future()
         # This callback precedes the one in which DDP waits. Every bucket queues one, because the last may belong to the
         # nested pass of a checkpointed layer. The engine frees it if the pass raises.
@@ -323,8 +328,7 @@ class ElasticProcessGroup(ProcessGroup):
         if kind is None:
             raise NotImplementedError(f"dunlin: {name} supports only ReduceOp.{', '.join(_REDUCTIONS)}")
         operation = _describe(f"{name} {kind}", tensor)
-        wide = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
-        is_sum = kind in ("SUM", "AVG")
+        wide, is_sum = _sum_type(tensor), kind in ("SUM", "AVG")
         self._job.has_reduced_floats |= tensor.is_floating_point() and tensor.numel() > 1
 
         def sum_values(headers: list[Header]) -> tuple[Tensor, dict[int, Tensor], list[Header]]:
@@ -354,8 +358,8 @@ class ElasticProcessGroup(ProcessGroup):
         return job.overlaps and self.timeout is None and _is_called_by_reducer() and not job.is_in_collective
 
     def _sum_bucket(self, bucket: Tensor) -> Any:
-        """Return a future for the result of `_reduce`."""
-        operation, wide = _describe("all_reduce SUM", bucket), torch.promote_types(bucket.dtype, torch.float32)
+        """Start the sum of `_reduce`, and return a future. Only a bucket is known to be dense, so it needs no copy."""
+        operation, wide = _describe("all_reduce SUM", bucket), _sum_type(bucket)
         values = bucket if bucket.is_cpu and bucket.dtype == wide else host_copy(bucket, wide)
         total = host_buffer(bucket.shape, wide, for_gpu=bucket.is_cuda)
 
@@ -368,7 +372,7 @@ class ElasticProcessGroup(ProcessGroup):
             return [bucket]
 
         self._job.has_reduced_floats = True
-        return self.run_for_bucket(operation, sum_values, finish)
+        return self._run_in_background(operation, sum_values, finish)
 
     def _check_padding(self, own: Tensor, total: Tensor, parts: dict[int, Tensor], survivors: int) -> None:
         """Warn if a sum seems to gather or broadcast values. The `parts` of a large sum are unknown."""
@@ -401,6 +405,11 @@ class ElasticProcessGroup(ProcessGroup):
         # Within `ddp.join()`, DDP has divided by the scaled number of ranks with data, which it rounds down.
         counted = max(1, sum(header["is_counted"] for header in headers))
         return total.mul_(counted * size // survivors).div_(counted)
+
+
+def _sum_type(tensor: Tensor) -> torch.dtype:
+    """Return the type in which `tensor` is reduced. Sums of 16-bit floats would round after every rank."""
+    return torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
 
 
 def _is_large(tensor: Tensor) -> bool:
