@@ -42,9 +42,31 @@ impl Job for SlowReplyJob {
     }
 }
 
+/// A job in which rank 2 starts to wait for rank 1 long after that has stalled.
+#[derive(Serialize, Deserialize)]
+struct LateWaitJob;
+
+impl Job for LateWaitJob {
+    const NAME: &'static str = "late";
+    type Out = ();
+    fn body(&self, comm: &mut Comm) -> Result<()> {
+        comm.barrier()?;
+        match comm.rank() {
+            1 => comm.pause(3 * PROCESS_STALL_TIMEOUT),
+            2 => {
+                comm.pause(PROCESS_STALL_TIMEOUT);
+                comm.waits.stall_timeout = PROCESS_STALL_TIMEOUT;
+                comm.recv(Channel::USER, Some(1), "an answer")?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
 #[test]
 fn entry() {
-    child(&[job::<SlowReplyJob>()]);
+    child(&[job::<SlowReplyJob>(), job::<LateWaitJob>()]);
 }
 
 fn check_stall_detection(cluster: &Cluster, timeout: Duration) {
@@ -75,19 +97,25 @@ fn progress_extends_the_timeout_on_threads() {
     check_stall_detection(&Cluster::Threads(3), STALL_TIMEOUT);
 }
 
+fn three_processes() -> Processes {
+    let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
+    Processes { arguments, ..Processes::new(3) }
+}
+
 #[test]
 fn progress_extends_the_timeout_across_processes() {
-    let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
-    check_stall_detection(
-        &Cluster::Processes(Processes { arguments, ..Processes::new(3) }),
-        PROCESS_STALL_TIMEOUT,
-    );
+    check_stall_detection(&Cluster::Processes(three_processes()), PROCESS_STALL_TIMEOUT);
+}
+
+#[test]
+fn error_omits_the_time_of_progress_before_the_first_report() {
+    let error = Cluster::Processes(three_processes()).run(&LateWaitJob).unwrap_err().to_string();
+    assert!(error.contains("rank 1 has shown no progress"), "{error}");
 }
 
 #[test]
 fn cluster_that_recovers_evicts_the_stalled_rank() {
-    let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
-    let cluster = Cluster::Processes(Processes { arguments, goes_on: true, ..Processes::new(3) });
+    let cluster = Cluster::Processes(Processes { goes_on: true, ..three_processes() });
     let job = SlowReplyJob { waiter: 2, timeout: PROCESS_STALL_TIMEOUT, makes_progress: false };
     let Err(Error::Lost(failure)) = cluster.run(&job) else { panic!("rank 1 must be evicted") };
     assert_eq!((failure.rank, failure.status, &*failure.held), (1, 4, "lane 5 at clock 0"));
