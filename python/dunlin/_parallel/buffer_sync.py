@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import torch
 from torch import Tensor
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from .._checksum import checksum
 from .._torch_state import dumps, loads
@@ -30,12 +31,13 @@ def describe(buffers: dict[str, Tensor]) -> Header:
 
 def differing(headers: list[Header]) -> list[str]:
     """Return the names of the buffers whose values differ. Caches that differ in shape stay local."""
-    names = []
-    for name, (shape, value) in headers[0]["buffers"].items():
-        shapes, values = zip(*(header["buffers"].get(name, (None, None)) for header in headers), strict=True)
-        if all(other == shape for other in shapes) and any(other != value for other in values):
-            names.append(name)
-    return names
+    first, *others = (header["buffers"] for header in headers)
+    changed, local = set(), set()
+    for other in others:
+        for name, own in first.items():
+            if (theirs := other.get(name)) != own:
+                (changed if theirs is not None and theirs[0] == own[0] else local).add(name)
+    return [name for name in first if name in changed and name not in local]
 
 
 def broadcast(group: Group, buffers: dict[str, Tensor], headers: list[Header]) -> Callable[[], None]:
@@ -56,7 +58,7 @@ def _coalesce(buffers: dict[str, Tensor]) -> _Coalesced:
 
 
 def _concatenate(tensors: list[Tensor]) -> Tensor:
-    return tensors[0] if len(tensors) == 1 else torch.cat([tensor.flatten() for tensor in tensors])
+    return tensors[0] if len(tensors) == 1 else _flatten_dense_tensors(tensors)
 
 
 def _split(coalesced: _Coalesced, like: dict[str, Tensor], device: str | None = None) -> dict[str, Tensor]:
@@ -66,6 +68,6 @@ def _split(coalesced: _Coalesced, like: dict[str, Tensor], device: str | None = 
         if len(names) == 1:
             values[names[0]] = tensor
         else:
-            parts = tensor.to(device or like[names[0]].device).split_with_sizes([like[name].numel() for name in names])
-            values |= {name: part.view(like[name].shape) for name, part in zip(names, parts, strict=True)}
+            buffers = [like[name] for name in names]
+            values |= zip(names, _unflatten_dense_tensors(tensor.to(device or buffers[0].device), buffers), strict=True)
     return values

@@ -127,11 +127,11 @@ class Replica:
     def running_statistics(self) -> dict[str, nn.Module]:
         """Return the names of the buffers in which normalization layers keep statistics, each with its layer."""
         return {
-            _qualified_name(key, name): layer
+            _qualified_name(key, f"{prefix}.{name}" if prefix else name): layer
             for key, model in self.models.items()
             for prefix, layer in model.named_modules()
-            for name, _ in layer.named_buffers(prefix, recurse=False)
-            if name.endswith(("running_mean", "running_var", "num_batches_tracked"))
+            for name, buffer in layer._buffers.items()  # `named_buffers` would take longer than the walk itself.
+            if buffer is not None and name.endswith(("running_mean", "running_var", "num_batches_tracked"))
         }
 
     def modules(self) -> dict[str, nn.Module]:
