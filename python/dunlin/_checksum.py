@@ -4,14 +4,13 @@ import torch
 from torch import Tensor
 
 from ._core import hash_bytes
+from ._tensor_memory import host_bytes
 
 
 def checksum(tensor: Tensor) -> int:
     """Returns a checksum of the values of `tensor`, independent of its device and memory format."""
-    values = tensor.detach().cpu()
-    if values.is_quantized:
-        values = values.dequantize()
-    elif values.layout != torch.strided:
-        values = values.to_sparse().coalesce().values()
-    flat = values.resolve_conj().contiguous().as_strided([values.numel()], [1])
-    return hash_bytes(flat.view(torch.uint8).numpy())
+    if tensor.is_quantized:
+        tensor = tensor.cpu().dequantize()
+    elif tensor.layout != torch.strided:
+        tensor = tensor.detach().cpu().to_sparse().coalesce().values()
+    return hash_bytes(host_bytes(tensor))

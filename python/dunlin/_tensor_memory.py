@@ -61,10 +61,20 @@ def as_floats(tensor: Tensor) -> NDArray[Any]:
     `Tensor.numpy` would forbid resizing permanently, and `owns_memory` could then not recognize the memory.
     """
     parts = 2 if tensor.is_complex() else 1
-    interface = {
-        "version": 3,
-        "shape": (parts * tensor.numel(),),
-        "typestr": f"=f{tensor.element_size() // parts}",
-        "data": (tensor.data_ptr(), False),
-    }
+    return _view(tensor, parts * tensor.numel(), f"=f{tensor.element_size() // parts}")
+
+
+def host_bytes(tensor: Tensor) -> NDArray[np.uint8]:
+    """Returns the values of a dense tensor in row-major order. The result may be a view like that of `as_floats`."""
+    if not (count := tensor.numel()):
+        return np.empty(0, np.uint8)
+    # A "contiguous" tensor with one element can have any stride. This also checks the size of the storage.
+    flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().as_strided([count], [1])
+    if type(flat) is not Tensor or not flat.data_ptr():  # It may have no memory of its own.
+        return np.asarray(flat.clone().view(torch.uint8).numpy())
+    return _view(flat, count * flat.element_size(), "|u1")
+
+
+def _view(tensor: Tensor, count: int, element_type: str) -> NDArray[Any]:
+    interface = {"version": 3, "shape": (count,), "typestr": element_type, "data": (tensor.data_ptr(), False)}
     return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))

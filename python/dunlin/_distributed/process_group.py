@@ -13,14 +13,13 @@ from weakref import ref
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch._C._distributed_c10d import _create_work_from_future
 from torch.distributed import ProcessGroup, ReduceOp
 
 from .._parallel.group import Header
 from .._parallel.hooks import eager
-from .._tensor_memory import as_floats, host_buffer, host_copy
+from .._tensor_memory import as_floats, host_buffer, host_bytes, host_copy
 from .job import Job
 
 T = TypeVar("T")
@@ -448,18 +447,13 @@ def _describe(name: str, tensor: Tensor) -> str:
     return f"{name} of {tensor.numel()} values of type {tensor.dtype}"
 
 
-def _byte_view(tensor: Tensor) -> NDArray[np.uint8]:
-    array: NDArray[np.uint8] = tensor.as_strided([tensor.numel()], [1]).view(torch.uint8).numpy()
-    return array
-
-
 def _to_bytes(tensor: Tensor) -> bytes:
-    return _byte_view(tensor.detach().cpu().resolve_conj().contiguous()).tobytes()
+    return host_bytes(tensor).tobytes()
 
 
 def _from_bytes(data: bytes, like: Tensor) -> Tensor:
     tensor = torch.empty(like.shape, dtype=like.dtype, device="cpu")
-    _byte_view(tensor)[:] = np.frombuffer(data, np.uint8)
+    host_bytes(tensor)[:] = np.frombuffer(data, np.uint8)
     return tensor
 
 

@@ -302,7 +302,7 @@ class Averaging(Strategy):
         data = self.group.broadcast(self.group.leader, lambda: dumps(others))
         result: dict[str, Tensor] = {} if data is None else loads(data)
         for name in floats:
-            values = buffers[name].detach().cpu().double().numpy().flatten()
+            values = buffers[name].detach().to("cpu", torch.float64, copy=True).flatten().numpy()
             self.group.sum(values)
             result[name] = torch.from_numpy(values / len(self.group.members)).view_as(buffers[name]).to(buffers[name])
         return result

@@ -1679,6 +1679,20 @@ def test_local_sgd_copies_the_buffers_of_rank_0_at_the_start_and_at_each_average
     assert launch(in_group, Settings("local:4"), buffers_in_each_step, broadcasts) == [[1, 1, 2, 2, 2, 2], expected]
 
 
+def gather_a_growing_tensor():
+    values, sums = torch.empty(0), []
+    for size in (0, 2, 2000, 4000):
+        parts = list(torch.empty(2, size))
+        dist.all_gather(parts, values.resize_(size).fill_(dist.get_rank() + 1))
+        dist.all_reduce(values)
+        sums.append([int(tensor.sum()) for tensor in (*parts, values)])
+    return sums
+
+
+def test_the_input_of_a_collective_stays_resizable():
+    assert launch(in_group, Settings(), gather_a_growing_tensor) == launch(in_group, None, gather_a_growing_tensor)
+
+
 def train_parts_in_turn():
     network, rank = mlp(), launcher_rank()
     network.register_buffer("queue", torch.zeros(1))

@@ -100,6 +100,19 @@ def test_a_buffer_changed_from_local_data_warns_or_matches_ddp():
     check(partial(local_buffer, synchronizes=True), Ddp)
 
 
+def growing_buffer(flock, model, optimizer):
+    """Resize a buffer in place, as caches and the observers of quantization-aware training do."""
+    model.register_buffer("table", torch.empty(0))
+    for batch in SHARDS[flock.rank] * 2:
+        flock.mean()
+        model.table.resize_(10 * len(model.table) + 1).fill_(1)
+        train(getattr(flock, "forward", model), optimizer, [batch])
+
+
+def test_a_buffer_can_grow_in_place():
+    check(growing_buffer, Ddp)
+
+
 def local_batches(flock):
     return [DATA[start + flock.rank : start + 8 : flock.size] for start in (0, 8)]
 
