@@ -13,7 +13,7 @@ use crate::columnar::{
 use crate::container::is_columnar;
 use crate::decode_errors::{add_location, catch_panic, decode_error};
 use crate::input::Input;
-use crate::messages::{join_truncated, unknown_name_error};
+use crate::messages::{count_with_noun, join_truncated, unknown_name_error};
 use crate::parse::ParseResult;
 use crate::ratings::{find_training_user, is_user_name};
 use crate::splits::{FileRange, FileSet, Manifest};
@@ -295,8 +295,8 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
 /// Returns [`Error::Io`] if a file cannot be read, or [`Error::Data`] if it is damaged, has no such column, or has
 /// floats that are too large to be exact.
 pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<(Vec<String>, Vec<String>)> {
-    if let Some((ids, warnings)) = read_columnar_ids(source, training)? {
-        return Ok((ids, warnings.into_messages()));
+    if let Some(ids_and_warnings) = read_columnar_ids(source, training)? {
+        return Ok(ids_and_warnings);
     }
     if Path::new(source).is_dir() {
         return Err(Error::Usage(format!(
@@ -322,8 +322,8 @@ pub fn read_ids(source: &str, training: &Schema, has_header: bool) -> Result<(Ve
     Ok((ids.into_iter().skip(has_header.into()).collect(), Vec::new()))
 }
 
-/// Returns the non-null user IDs in Parquet or Arrow files, or `None` if `source` has another kind of file.
-fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<String>, FileWarnings)>> {
+/// Returns the non-null user IDs in Parquet or Arrow files and the warnings, or `None` if `source` has another kind of file.
+fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<String>, Vec<String>)>> {
     let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
     storage::table_formats::check(source, &files)?;
     if files == [source] && storage::metadata(source)?.is_none_or(|metadata| metadata.bytes == 0) {
@@ -344,7 +344,7 @@ fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<Stri
             ))),
         }
     };
-    let mut ids = Vec::new();
+    let (mut ids, mut nulls) = (Vec::new(), 0);
     let outcome = read_files(&files, true, None, select, |name, _, columns| {
         if let Some(id) = columns[0].find_rounded_integer() {
             return Err(Error::Data(format!(
@@ -353,9 +353,11 @@ fn read_columnar_ids(source: &str, training: &Schema) -> Result<Option<(Vec<Stri
             )));
         }
         ids.extend(columns[0].values.iter().flatten().cloned());
+        nulls += columns[0].values.iter().filter(|id| id.is_none()).count() as u64;
         Ok(())
     })?;
-    Ok(outcome.ok().map(|warnings| (ids, warnings)))
+    let skipped = (nulls > 0).then(|| format!("{source}: skipped {}", count_with_noun(nulls, "null ID")));
+    Ok(outcome.ok().map(|warnings| (ids, warnings.into_messages().into_iter().chain(skipped).collect())))
 }
 
 /// A column whose values are not stored in the file.

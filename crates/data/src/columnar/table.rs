@@ -330,29 +330,37 @@ impl<'a> Table<'a> {
         for field in positions.iter().map(|position| &self.fields[*position]) {
             let name = &field.key.0;
             let directory = partitions::value_of(&directories, name);
-            let source =
-                match (columns.get(&field.key), directory.filter(|_| field.kind == FieldKind::Directory)) {
-                    (Some(column), _) => {
-                        let stored = file.schema().field(*column);
-                        if field.accepts(stored, self.legacy_rules) {
-                            if self.untyped.contains(&field.key) && field.may_misread(stored) {
-                                file.checks.report_late_type(stored, MAX_FILES_FOR_TYPES);
-                            }
-                            projection.push(*column);
-                            Source::Column(*column)
-                        } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
-                            Source::Constant(Values::from_text("").into())
-                        } else {
-                            return Ok(Err(format!(
-                                "column {name:?} has {}, but {} in the earlier files (the first is {first})",
-                                schema::describe_type(stored),
-                                field.describe_contents()
-                            )));
+            let source = match (
+                columns.get(&field.key),
+                directory.filter(|_| field.kind == FieldKind::Directory),
+            ) {
+                (Some(column), _) => {
+                    let stored = file.schema().field(*column);
+                    if field.accepts(stored, self.legacy_rules) {
+                        if self.untyped.contains(&field.key) && field.may_misread(stored) {
+                            file.checks.report_late_type(stored, MAX_FILES_FOR_TYPES);
                         }
+                        projection.push(*column);
+                        Source::Column(*column)
+                    } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
+                        Source::Constant(Values::from_text("").into())
+                    } else {
+                        return Ok(Err(format!(
+                            "column {name:?} has {}, but {} in the earlier files (the first is {first})",
+                            schema::describe_type(stored),
+                            field.describe_contents()
+                        )));
                     }
-                    (None, Some(value)) => Source::Constant(Values::from_text(value).into()),
-                    (None, None) => return Ok(Err(format!("no column {name:?}, which {first} has"))),
-                };
+                }
+                (None, Some(value)) => Source::Constant(Values::from_text(value).into()),
+                (None, None) if directory.is_some() => {
+                    return Ok(Err(format!(
+                        "column {name:?} is the key of a directory, but is stored in {first} (use the same \
+                             partition keys for all files)"
+                    )));
+                }
+                (None, None) => return Ok(Err(format!("no column {name:?}, which {first} has"))),
+            };
             fields.push((field, source));
         }
         projection.sort_unstable();

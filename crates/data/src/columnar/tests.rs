@@ -271,6 +271,31 @@ fn parts_are_matched_by_name_and_directories_become_columns() {
         write("n=3/city=c", columns);
         assert_rejected(read(""), &[&format!("n=3/city=c/part: {problem}")]);
     }
+    write("n=3/city=c", vec![("x", one()), ("y", one())]);
+    write("n=4/city=c/x=1", vec![("y", one())]);
+    assert_rejected(read(""), &["column \"x\" is the key of a directory, but is stored in"]);
+}
+
+#[test]
+fn a_category_with_crlf_matches_the_same_one_in_a_text_file() {
+    let directory = TestDir::new();
+    let columns = vec![("c", texts(&["dark\r\nblue", "red"])), ("label", integers(&[0, 1]))];
+    directory.write("typed", &encode(columns, 2, 2));
+    directory.write("text.csv", b"c,label\r\n\"dark\r\nblue\",0\r\nred,1\r\n");
+    let unhashed = ReadOptions { categorical: vec!["c".into()], ..one_block() };
+    let mut hashed = unhashed.clone();
+    hashed.set("hash-bits", &["16".into()]).unwrap();
+    for options in [unhashed, hashed] {
+        for [training, new] in [["typed", "text.csv"], ["text.csv", "typed"]] {
+            let training_data = Reader::new(&options).read(&directory.path(training)).unwrap();
+            let read = |name| {
+                let reader = Reader::new(&options).for_evaluation(&training_data.data, &training_data.schema);
+                reader.read(&directory.path(name)).unwrap()
+            };
+            assert!(read(new).data.blocks == read(training).data.blocks, "{training}");
+            assert_eq!(read(new).notes.warnings(), [""; 0]);
+        }
+    }
 }
 
 #[test]
@@ -751,6 +776,7 @@ fn every_reader_reports_the_lost_nanoseconds_of_int96_once() {
         let (ids, warnings) = crate::read_ids(&source, &training, false).unwrap();
         assert_eq!(ids, ["9999-12-31 23:59:59.999999", "0001-01-01 00:00:00.000001"]);
         assert_eq!(count(&warnings), expected);
+        assert!(warnings.concat().contains("skipped 1 null ID"), "{warnings:?}");
         let columns = || crate::IdColumns::new(&["user".into()], None).unwrap();
         assert_eq!(count(&columns().finish(&source, 3, &[]).unwrap().warnings), expected);
         // A small budget makes the decoder spill the columns.

@@ -414,7 +414,14 @@ impl<'a> Columns<'a> {
             if !options.needs_class_labels() {
                 self.choose_unit(&mut plan, position, profile);
             }
-            plan.names.label = Some(self.column_names[position].clone());
+            let name = &self.column_names[position];
+            if plan.is_label_guessed && options.ignores_labels() && options.infers_categorical() {
+                plan.remarks.push(format!(
+                    "the only text column, {name:?}, is the label and not a feature; --label {name:?} confirms this, \
+                     and --label none makes it a feature"
+                ));
+            }
+            plan.names.label = Some(name.clone());
         }
         if options.infers_categorical() {
             let known = (0..width).filter(|position| {

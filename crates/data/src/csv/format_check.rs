@@ -2,10 +2,11 @@
 //!
 //! Without a dictionary, values that did not occur in training cannot all be reported. The schema instead keeps a
 //! [`ColumnSummary`] of bounded size. Its sketch reveals new data that shares no value with the training data, and its
-//! patterns reveal a change of notation, even in a single row of a column with millions of values.
+//! patterns reveal a change of notation, even in a single row of a column with millions of values. A column with few values is
+//! known completely.
 
 use super::columns::{Plan, Role};
-use super::hashing::{Sketch, ValueSample, hashed_features};
+use super::hashing::{MAX_LISTED_VALUES, Sketch, ValueSample, hashed_features};
 use super::labels::find_similar;
 use super::merge::similar_categories_warning;
 use super::parser::ParsedSplit;
@@ -40,6 +41,9 @@ pub(crate) struct ColumnSummary {
     sketch: Sketch,
     /// The [`pattern`] of each value in the first rows and in the sketch; empty if they are too varied.
     patterns: BTreeSet<String>,
+    /// The hashes of all values, unless there are more than [`MAX_LISTED_VALUES`].
+    #[serde(default)]
+    hashes: Option<BTreeSet<u64>>,
 }
 
 impl ColumnSummary {
@@ -112,7 +116,10 @@ impl<'a> FormatCheck<'a> {
         };
         for column in self.0 {
             let earlier = reference.and_then(|schema| schema.hashed_values.get(&column.name));
-            remarks.extend(earlier.and_then(|earlier| column.format_warning(earlier, description)));
+            remarks.extend(earlier.and_then(|earlier| {
+                let unseen = || column.unseen_value_warning(earlier).filter(|_| !reader.is_training());
+                column.format_warning(earlier, description).or_else(unseen)
+            }));
             if reader.is_training() {
                 remarks
                     .extend(column.merged_values_warning().filter(|_| !reader.options.has_legacy_hashing()));
@@ -133,14 +140,18 @@ impl HashedColumn<'_> {
         let mut patterns: BTreeSet<String> = self.first_values.iter().map(|value| pattern(value)).collect();
         let mut is_representative = patterns.len() * MIN_VALUES_PER_PATTERN <= self.first_values.len();
         patterns.extend(self.sample.iter().map(|(_, value)| pattern(value)));
+        let mut hashes = self.sample.complete().map(|values| values.keys().copied().collect::<BTreeSet<_>>());
         let mut sketch = self.sample.sketch;
         if let Some(parent) = parent {
+            let union = hashes.zip(parent.hashes.as_ref()).map(|(own, earlier)| &own | earlier);
+            hashes = union.filter(|hashes| hashes.len() <= MAX_LISTED_VALUES);
             sketch.merge(&parent.sketch);
             is_representative =
                 !parent.patterns.is_empty() && (is_representative || patterns.is_subset(&parent.patterns));
             patterns.extend(parent.patterns.iter().cloned());
         }
-        ColumnSummary { sketch, patterns: if is_representative { patterns } else { BTreeSet::new() } }
+        let patterns = if is_representative { patterns } else { BTreeSet::new() };
+        ColumnSummary { sketch, patterns, hashes }
     }
 
     /// Returns a warning if two values share a feature only because they are the same number or boolean.
@@ -177,6 +188,17 @@ impl HashedColumn<'_> {
             "column {:?} is hashed, and has timestamps in different formats, such as {one:?} and {other:?}, so equal times \
              do not match; use the same format and type in all files",
             self.name
+        ))
+    }
+
+    /// Returns a warning if the `training` data had only a few values, and this column has another.
+    fn unseen_value_warning(&self, training: &ColumnSummary) -> Option<String> {
+        let seen = training.hashes.as_ref()?;
+        let (_, value) = self.sample.iter_known().find(|(hash, _)| !seen.contains(hash))?;
+        Some(format!(
+            "column {:?} is hashed, and has values that were not seen in training, such as {:?}",
+            self.name,
+            excerpt(value.as_bytes())
         ))
     }
 
@@ -287,6 +309,22 @@ mod tests {
             1
         );
         assert_eq!(warnings(SORTED, |_| "Tchad".into(), 0..1).len(), 1);
+    }
+
+    #[test]
+    fn one_changed_value_among_a_few_is_reported() {
+        let decimal: Spelling = |index| ["0.1", "0.01", "0.00001"][index as usize % 3].into();
+        let found = warnings(decimal, |index| decimal(index).replace("0.00001", "1e-05"), 0..30);
+        std::assert_matches!(&found[..], [text] if text.contains("not seen in training, such as \"1e-05\""));
+    }
+
+    #[test]
+    fn every_new_value_is_reported_if_the_training_data_had_few() {
+        for new in 64..100 {
+            let values = |index| if index == 500 { new } else { index % 64 }.to_string();
+            let found = warnings(|index| (index % 64).to_string(), values, 0..1000);
+            std::assert_matches!(&found[..], [text] if text.contains(&format!("such as \"{new}\"")));
+        }
     }
 
     #[test]

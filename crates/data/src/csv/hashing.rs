@@ -14,6 +14,8 @@ use twox_hash::XxHash3_64;
 /// The number of leading bits of a hash that select its bucket in a [`Sketch`].
 const BUCKET_BITS: u32 = 6;
 const EMPTY_BUCKET: u64 = u64::MAX;
+/// The number of distinct values up to which a column's values are all listed.
+pub(super) const MAX_LISTED_VALUES: usize = 64;
 
 /// The map from the categorical values of a table to its features.
 pub(super) struct Hashing {
@@ -126,6 +128,8 @@ pub(super) struct ValueSample {
     pub(super) sketch: Sketch,
     /// The value in each bucket that is not empty.
     values: BTreeMap<usize, String>,
+    /// The values by hash. The list stops growing once it has more than [`MAX_LISTED_VALUES`].
+    listed: BTreeMap<u64, String>,
     /// The first value in each notation of timestamps. Unlike the sketch, these cover all values.
     pub(super) notations: BTreeMap<Notation, String>,
 }
@@ -137,9 +141,28 @@ impl ValueSample {
 
     #[inline(always)]
     fn add(&mut self, hash: u64, value: &[u8]) {
-        if self.sketch.contains(hash) == Some(false) {
+        let is_in_sketch = self.sketch.contains(hash);
+        if is_in_sketch != Some(true) && self.listed.len() <= MAX_LISTED_VALUES {
+            self.list(hash, value);
+        }
+        if is_in_sketch == Some(false) {
             self.replace(hash, value);
         }
+    }
+
+    #[cold]
+    fn list(&mut self, hash: u64, value: &[u8]) {
+        self.listed.entry(hash).or_insert_with(|| String::from_utf8_lossy(value).into_owned());
+    }
+
+    /// Returns all hashes and their values, unless there are more than [`MAX_LISTED_VALUES`].
+    pub(super) fn complete(&self) -> Option<&BTreeMap<u64, String>> {
+        Some(&self.listed).filter(|listed| listed.len() <= MAX_LISTED_VALUES)
+    }
+
+    /// Works like [`ValueSample::iter`], followed by the listed values.
+    pub(super) fn iter_known(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.iter().chain(self.listed.iter().map(|(hash, value)| (*hash, value.as_str())))
     }
 
     #[cold]
@@ -149,7 +172,7 @@ impl ValueSample {
     }
 
     pub(super) fn merge(&mut self, other: &ValueSample) {
-        other.iter().for_each(|(hash, value)| self.add(hash, value.as_bytes()));
+        other.iter_known().for_each(|(hash, value)| self.add(hash, value.as_bytes()));
         other.notations.iter().for_each(|(notation, value)| self.add_notation(*notation, value));
     }
 

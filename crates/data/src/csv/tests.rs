@@ -305,6 +305,19 @@ fn categorical_columns_are_one_hot_encoded_on_request() {
 }
 
 #[test]
+fn a_text_column_that_an_unsupervised_model_takes_for_the_label_is_reported() {
+    for (label, columns, is_reported) in
+        [(None, 2, true), (Some("color"), 2, false), (Some("none"), 4, false)]
+    {
+        let (label, categorical) = (label.map(String::from), vec!["auto".into()]);
+        let options = ReadOptions { label, categorical, any_labels: true, ..one_block() };
+        let (data, notes) = parse(b"a,color,b\n1,red,2\n3,blue,4\n5,red,6\n", &options, None).unwrap();
+        assert_eq!(data.shape.columns, columns);
+        assert_eq!(notes.warnings().concat().contains("--label none makes it a feature"), is_reported);
+    }
+}
+
+#[test]
 fn a_column_that_is_skipped_because_of_its_first_rows_is_reported_as_such() {
     let options = ReadOptions { categorical: vec!["auto".into()], ..one_block() };
     for (stores, is_partial) in [(100, false), (60_000, true)] {

@@ -1,5 +1,5 @@
 //! Lookup of categories and classes that tolerates differences in spelling, such as `1` and `1.0`, `true` and
-//! `True`, different notations of a timestamp, or different Unicode normalization forms.
+//! `True`, different notations of a timestamp, or different Unicode normalization forms or line endings.
 
 use crate::timestamp;
 use foldhash::HashMap;
@@ -59,6 +59,7 @@ pub(super) fn has_variants(value: &str) -> bool {
     let is_numeric = |byte: &u8| byte.is_ascii_digit() | (b','..=b'.').contains(byte);
     value.as_bytes().chunks(8).all(|bytes| bytes.iter().fold(true, |all, byte| all & is_numeric(byte)))
         || !value.is_ascii()
+        || value.contains('\n')
         || is_boolean(value.as_bytes())
         || timestamp::starts_like_date(value)
 }
@@ -120,6 +121,8 @@ pub(super) fn normalize(value: &str) -> Cow<'_, str> {
         return match is_boolean(value.as_bytes()) {
             true if value.eq_ignore_ascii_case("true") => "1".into(),
             true => "0".into(),
+            // The reader of text files turns a quoted CRLF into LF, but Parquet files keep it.
+            false if value.contains("\r\n") => composed(value).replace("\r\n", "\n").into(),
             false => composed(value),
         };
     };
