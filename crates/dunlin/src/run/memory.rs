@@ -260,6 +260,11 @@ impl MemoryInputs {
                 .find(|workers| inputs.estimate(&larger_run, *workers).total() <= budget)
         };
         let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
+        // Unless --lanes is given, it equals --workers.
+        let flags_for = |workers: usize| match run.lanes > run.workers && workers > run.lanes {
+            true => format!("--workers {workers} --lanes {workers}"),
+            false => format!("--workers {workers}"),
+        };
         let advice = match fewest_workers(self) {
             None if !solver.supports_more_blocks => "use a larger --memory, more --lanes or another solver, because this one needs all rows of a lane at once".into(),
             _ if solver.supports_more_blocks && let Some(blocks) = self.sufficient_blocks(run, budget) => {
@@ -274,12 +279,12 @@ impl MemoryInputs {
                  every lane stores the features that its rows use"
             ),
             Some(workers) => {
-                format!(
-                    "a larger --memory, or {strategy_flag}--workers {workers} on more machines, would be enough"
-                )
+                let flags = flags_for(workers);
+                format!("a larger --memory, or {strategy_flag}{flags} on more machines, would be enough")
             }
             None if let Some(workers) = fewest_workers(&without_data) => format!(
-                "use a larger --memory, or more --blocks and {strategy_flag}at least --workers {workers} on more machines"
+                "use a larger --memory, or more --blocks and {strategy_flag}at least {} on more machines",
+                flags_for(workers)
             ),
             None if !solver.is_sharded && self.estimate_with_lanes(&larger_run, 1, [1, 1]).total() <= budget => {
                 "use a larger --memory, or --workers 1 --lanes 1, which needs no copies for exchanging the model".into()
@@ -479,6 +484,7 @@ mod tests {
             error.rsplit("--workers ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
         let total = |workers| inputs.estimate(&run(1), workers).total();
         assert!(total(suggested) <= 4e8 && total(suggested - 1) > 4e8, "{error}");
+        assert!(suggested > 4 && error.contains(&format!("--lanes {suggested} ")), "{error}");
     }
 
     #[test]
