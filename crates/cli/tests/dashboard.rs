@@ -57,7 +57,10 @@ fn a_run_is_followed_from_before_its_start_and_through_truncation() {
     assert_contains(&metrics, &format!("dunlin_model_metric{{run=\"run\",name=\"train_rmse\"}} {rmse}\n"));
     assert_contains(&metrics, "dunlin_completed{run=\"run\",unit=\"epochs\"} 6\n");
 
-    let events = dir.text("run/events.jsonl");
+    // Only a slow machine reports progress within these epochs.
+    let is_progress = |line: &&str| line.starts_with(r#"{"event":"progress","#);
+    let events: String =
+        dir.text("run/events.jsonl").split_inclusive('\n').filter(|line| !is_progress(line)).collect();
     let truncated = &events[..events.find("\"epochs\":4,").unwrap()];
     dir.write("run/events.jsonl", truncated);
     let view = wait_for_view(&mut server, "a warning", |view| view["warnings"][0].is_string());
