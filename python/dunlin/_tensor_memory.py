@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 _CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count") and hasattr(Tensor, "_use_count")
+_COMPRESSED_LAYOUTS = (torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
 
 
 def owns_memory(tensor: Tensor, *, is_gradient: bool = False) -> bool:
@@ -38,6 +39,35 @@ def _users_of_new_tensor(is_gradient: bool) -> tuple[int, int, int]:
     parameter, tensor = torch.empty(1, device="cpu"), torch.empty(1, device="cpu")
     parameter.grad = tensor if is_gradient else None
     return _count_users(tensor)
+
+
+def is_wrapper(tensor: Tensor) -> bool:
+    """Returns whether `tensor` is of a subclass that keeps its values in other tensors, as those of torchao do."""
+    return type(tensor) is not Tensor and hasattr(tensor, "__tensor_flatten__")
+
+
+def unwrap(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Replaces each wrapper among the named `tensors` with the plain tensors inside it."""
+    plain: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        if is_wrapper(tensor):
+            plain |= unwrap({f"{name}.{key}": getattr(tensor, key) for key in tensor.__tensor_flatten__()[0]})
+        else:
+            plain[name] = tensor
+    return plain
+
+
+def overwrite(tensor: Tensor, value: Tensor) -> None:
+    """Sets the contents, shape and type of `tensor` without invalidating autograd graphs that use a dense one."""
+    is_alike = (tensor.shape, tensor.dtype) == (value.shape, value.dtype)
+    if tensor.layout in _COMPRESSED_LAYOUTS:  # Assigning `data` would have no effect.
+        with torch.no_grad():
+            value = value.to(tensor.device)
+            tensor.resize_as_sparse_(value).copy_(value)
+    elif tensor.layout == torch.strided and is_alike and 0 not in tensor.stride():
+        tensor.data.copy_(value)
+    else:
+        tensor.data = value.to(tensor.device, copy=True)
 
 
 def gpu_memory_bytes(device: torch.device) -> int:

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
+from .._tensor_memory import is_wrapper, unwrap
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import buffer_sync, consistency, outer_momentum, state
@@ -76,8 +77,12 @@ class Averaging(Strategy):
         self._rates = RateCheck(self.group, self.replica, self.options, snapshot["total_rate"])
 
     def models_changed(self) -> None:
+        # A frozen parameter of an optimizer may be unfrozen later, unless it is quantized.
         optimized = {
-            slot for optimizer in self.replica.optimizers.values() for slot in self.replica.slots_of(optimizer)
+            slot
+            for optimizer in self.replica.optimizers.values()
+            for slot in self.replica.slots_of(optimizer)
+            if not is_wrapper(slot.parameter)
         }
         slots = [
             slot
@@ -236,7 +241,7 @@ class Averaging(Strategy):
 
     def _synchronize_unaveraged(self) -> None:
         """Copy the leader's frozen parameters, and warn if those or the learning rates differ."""
-        frozen = {slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots}
+        frozen = unwrap({slot.name: slot.parameter for slot in self.replica.slots if slot not in self._trained_slots})
         fields = self._rates.describe(self.steps) | buffer_sync.describe(frozen)
 
         def broadcast() -> tuple[list[Header], Callable[[], None]]:
@@ -344,7 +349,7 @@ class Averaging(Strategy):
                     f"{self.options.strategy!r} does not support; give it to the optimizer from the start, as "
                     "float32, or use strategy='allreduce'"
                 )
-        self._rates.record(optimizer, self.sampler.current, self.copied_schedulers)
+        self._rates.record(optimizer, self.sampler.current, self.schedulers)
 
     def _detect_loads(self) -> None:
         if self.options.averages_changes:

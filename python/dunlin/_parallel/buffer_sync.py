@@ -32,7 +32,7 @@ def describe(buffers: dict[str, Tensor]) -> Header:
 def differing(headers: list[Header]) -> list[str]:
     """Return the names of the buffers whose values differ. Caches that differ in shape stay local."""
     first, *others = (header["buffers"] for header in headers)
-    changed, local = set(), set()
+    changed, local = set[str](), set[str]()
     for other in others:
         for name, own in first.items():
             if (theirs := other.get(name)) != own:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import unserializable_hook
 
 from .._checksum import checksum
+from .._tensor_memory import is_wrapper
 from .replica import Replica, Slot
 
 Closure = Callable[[], Any]
@@ -71,14 +72,14 @@ class BackwardHooks:
                 if self._installed[slot][0] != signature:
                     self._remove(slot)
                     self._install(slot, signature)
-            elif parameter.is_leaf and (parameter.is_floating_point() or parameter.is_complex()):
+            elif parameter.is_leaf and _may_train(parameter):
                 self._install(slot, signature)
                 new.append(slot)
         return new
 
     def hook_provisionally(self, parameter: Any) -> None:
         """Report a backward pass that reaches `parameter`, which has no slot yet."""
-        if nn.parameter.is_lazy(parameter) or not (parameter.is_floating_point() or parameter.is_complex()):
+        if nn.parameter.is_lazy(parameter) or not _may_train(parameter):
             return
         if hasattr(parameter, "register_post_accumulate_grad_hook") and not parameter.is_inference():
             requires_grad = parameter.requires_grad
@@ -234,3 +235,10 @@ def eager(hook: Callable[..., Any]) -> Callable[..., Any]:
     """Keep ``torch.compile`` from tracing into `hook`."""
     compiler = getattr(torch, "compiler", None)
     return hook if compiler is None else compiler.disable(hook)
+
+
+def _may_train(parameter: torch.Tensor) -> bool:
+    """Return whether `parameter` needs hooks. A frozen one has them too, unless its class may not support that."""
+    if is_wrapper(parameter):
+        return bool(parameter.requires_grad)
+    return bool(parameter.is_floating_point() or parameter.is_complex())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -13,6 +13,9 @@ from . import schedulers, state
 from .group import Group, Header, Options
 from .replica import Replica
 from .sampler import Epoch
+
+#: See `Strategy.schedulers`.
+_Schedulers = MutableMapping[schedulers.Scheduler, bool]
 
 
 class _Step(NamedTuple):
@@ -32,22 +35,32 @@ class RateCheck:
         self.total = total
         self._latest = WeakKeyDictionary[Optimizer, _Step]()
 
-    def record(self, optimizer: Optimizer, epochs: list[Epoch], copied: Iterable[schedulers.Scheduler]) -> None:
-        """Record a step. Within `epochs`, only the `copied` schedulers may change the rates of a late joiner."""
+    def record(self, optimizer: Optimizer, epochs: list[Epoch], known: _Schedulers) -> None:
+        """Record a step. Within `epochs`, only schedulers that do not lag may change the rates of a late joiner."""
         rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
         self.total += sum(rate for rate in rates if isinstance(rate, int | float))
         previous = self._latest.get(optimizer)
         is_late = self._group.rank in self._group.late_joiners
-        self._latest[optimizer] = _Step(rates, epochs, schedulers.positions(copied, optimizer) if is_late else {})
-        if not is_late or previous is None or previous.epochs != epochs or previous.rates == rates:
-            return
+        if is_late and previous is not None and previous.epochs == epochs and previous.rates != rates:
+            self._check_change(optimizer, rates, previous, known)
+        positions = schedulers.positions(filter(known.get, known), optimizer)
+        self._latest[optimizer] = _Step(rates, epochs, positions)
+
+    def _check_change(
+        self, optimizer: Optimizer, rates: list[float | None], previous: _Step, known: _Schedulers
+    ) -> None:
         # An asynchronous worker skips the rest of the epoch in which it joins.
         if not self._options.splits_batches:
             self._group.fail(
                 f"a process that joins late does not support per-batch schedulers under {self._options.strategy!r}; "
                 "step the scheduler once per epoch, or use 'allreduce', 'local' or 'diloco'"
             )
-        if not schedulers.has_advanced_to(rates, previous.positions):
+        if schedulers.has_advanced_to(rates, previous.positions):
+            return
+        # All workers create a later scheduler at the same step. If not, `compare` notices.
+        new = [each for each in state.find_script_objects().schedulers if each not in known]
+        known.update(dict.fromkeys(new, True))
+        if not any(each.optimizer is optimizer and schedulers.may_have_set(each, rates) for each in new):
             self._group.fail(
                 "this process joined late, so the learning rates that the script computes for each batch lag. Use a "
                 "scheduler of torch.optim.lr_scheduler, such as LambdaLR, and call its step() without an argument"

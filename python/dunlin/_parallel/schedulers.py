@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
@@ -21,7 +21,7 @@ def states(replica: Replica, schedulers: list[Scheduler]) -> State:
     return {key: list(map(_numbers, _holders(each))) for key, each in _by_key(replica, schedulers).items()}
 
 
-def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> WeakSet[Scheduler]:
+def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> set[Scheduler]:
     """Load the result of `states`, and return the schedulers that it has."""
     loaded = {key: scheduler for key, scheduler in _by_key(replica, schedulers).items() if key in saved}
     for key, scheduler in loaded.items():
@@ -29,7 +29,7 @@ def load_states(replica: Replica, schedulers: list[Scheduler], saved: State) -> 
             own = _numbers(holder)
             # Settings keep their types, such as tensors.
             vars(holder).update({name: value for name, value in numbers.items() if own.get(name) != value})
-    return WeakSet(loaded.values())
+    return set(loaded.values())
 
 
 def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> Mapping[Scheduler, int]:
@@ -40,8 +40,12 @@ def positions(schedulers: Iterable[Scheduler], optimizer: Optimizer) -> Mapping[
 
 def has_advanced_to(rates: list[float | None], earlier: Mapping[Scheduler, int]) -> bool:
     """Return whether a scheduler has set these `rates` by advancing from its `earlier` position."""
-    # A subclass that overrides `step` may not record its rates.
-    return any(each.last_epoch > earlier[each] and _numbers(each).get("_last_lr", rates) == rates for each in earlier)
+    return any(each.last_epoch > earlier[each] and may_have_set(each, rates) for each in earlier)
+
+
+def may_have_set(scheduler: Scheduler, rates: list[float | None]) -> bool:
+    """Return whether `rates` are the scheduler's latest. A subclass that overrides `step` may not record those."""
+    return bool(_numbers(scheduler).get("_last_lr", rates) == rates)
 
 
 def _by_key(replica: Replica, schedulers: list[Scheduler]) -> dict[str, Scheduler]:

@@ -247,7 +247,8 @@ class Session:
             ambiguous = state.load_training_state(self.replica, objects, snapshot)
         except ValueError as error:
             strategy.group.fail(str(error))
-        strategy.copied_schedulers = schedulers.load_states(self.replica, objects.schedulers, snapshot["schedulers"])
+        copied = schedulers.load_states(self.replica, objects.schedulers, snapshot["schedulers"])
+        strategy.schedulers.update({each: each in copied for each in objects.schedulers})
         if ambiguous:
             strategy.group.warn_once("optimizers", _AMBIGUOUS_OPTIMIZERS.format(type(ambiguous[0]).__name__))
         outside = outside_modules.summarize(self.replica, objects.modules)
@@ -297,7 +298,11 @@ class Session:
         model_id = self.replica.add(model, optimizer)
         if self._strategy is not None:
             self._step_hooks.wrap_step(optimizer)
-            self._strategy.models_changed()
+            try:
+                self._strategy.models_changed()
+            except Exception:
+                self.replica.remove(model_id)  # It would break later calls for other models.
+                raise
             self._setup = self._setup or self._strategy.describe_setup()
             if self._strategy.is_catching_up:
                 consistency.check_setup(self._strategy.group, self._snapshot["setup"], self._setup)

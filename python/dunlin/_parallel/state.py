@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._optimizer_state import load_exactly, match_by_name, names_by_group
+from .._tensor_memory import overwrite, unwrap
 from .counters import SCHEDULER_TYPES, disambiguate
 from .replica import Replica
 
@@ -28,7 +31,7 @@ class ScriptObjects(NamedTuple):
 
 
 def find_script_objects() -> ScriptObjects:
-    """Scan the heap, which is slow. This runs only when a worker joins late, or DiLoCo first starts."""
+    """Scan the heap, which is slow. This runs only for a late joiner, or when DiLoCo first starts."""
     gc.collect()
     scaler_type = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
     kinds: tuple[Any, ...] = (nn.Module, Optimizer, scaler_type, SCHEDULER_TYPES)
@@ -47,13 +50,17 @@ def model_state(replica: Replica) -> State:
         for name, module in replica.modules().items()
         if type(module).set_extra_state is not nn.Module.set_extra_state
     }
-    tensors = replica.parameters() | replica.buffers()
+    tensors = unwrap(replica.parameters()) | replica.buffers()
     return {"tensors": {name: tensor.detach() for name, tensor in tensors.items()}, "extra": _drop_unportable(extra)}
 
 
 def load_model_state(replica: Replica, state: State) -> None:
     """Load the result of `model_state` into the models that have been joined so far."""
-    load_tensors(replica.parameters() | replica.buffers(), state["tensors"])
+    tensors = state["tensors"]
+    load_tensors(unwrap(replica.parameters()), tensors)
+    for name, buffer in replica.buffers().items():
+        if name in tensors:
+            overwrite(buffer, tensors[name])
     for name, module in replica.modules().items():
         if name in state["extra"]:
             module.set_extra_state(state["extra"][name])
@@ -66,11 +73,11 @@ def load_tensors(targets: dict[str, Tensor], values: dict[str, Tensor]) -> None:
 
 
 def load_tensor(target: Tensor, value: Tensor) -> None:
-    """Overwrite `target` without invalidating a retained autograd graph."""
+    """Overwrite `target` without invalidating a retained autograd graph. It keeps its type unless it is resized."""
     if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
         target.data.copy_(value)
     elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
-        target.data = value.to(target.device, copy=True)
+        overwrite(target, value)
 
 
 def optimizer_states(replica: Replica, optimizers: Mapping[str, Optimizer]) -> State:
@@ -162,6 +169,7 @@ def training_state(replica: Replica, objects: ScriptObjects) -> State:
             if parameter.grad is not None
         },
         "scalers": [scaler.state_dict() for scaler in objects.scalers],
+        "persistent": {name: _persistent_buffers(module) for name, module in replica.modules().items()},
     }
 
 
@@ -182,6 +190,7 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
             )
         _load_optimizer_state(replica, saved, optimizer)
     load_model_state(replica, state)
+    _create_missing_buffers(replica, state["persistent"])
     for name, parameter in replica.parameters().items():
         gradient = state["gradients"].get(name)
         parameter.grad = None if gradient is None else gradient.to(parameter.device)
@@ -190,6 +199,23 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
     for scaler in objects.scalers if state["scalers"] else []:
         scaler.load_state_dict(state["scalers"][0])
     return [optimizer for optimizer in optimizers if optimizer not in keys]
+
+
+def _persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the module's own buffers, except for caches. `dumps` stores their values only once."""
+    caches = getattr(module, "_non_persistent_buffers_set", ())
+    return {name: buffer.detach() for name, buffer in module.named_buffers(recurse=False) if name not in caches}
+
+
+def _create_missing_buffers(replica: Replica, saved: dict[str, dict[str, Tensor]]) -> None:
+    """Add the buffers that the other workers have created during training, as from their first batch."""
+    for module_name, module in replica.modules().items():
+        for name, value in saved.get(module_name, {}).items():
+            if getattr(module, name, None) is None:
+                with suppress(AttributeError):
+                    delattr(module, name)
+                parameters = chain(module.parameters(), replica.parameters().values())
+                module.register_buffer(name, value.to(next(parameters).device, copy=True))
 
 
 def _drop_unportable(state: State) -> State:

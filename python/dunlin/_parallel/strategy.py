@@ -6,7 +6,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
@@ -31,8 +31,8 @@ class Strategy(ABC):
         self.is_catching_up = False
         #: Whether the others have continued without this worker, which rejoins before its next batch.
         self.is_evicted = False
-        #: On a late joiner: the learning rate schedulers that have received the positions of the others.
-        self.copied_schedulers = WeakSet[Scheduler]()
+        #: On a late joiner: its learning rate schedulers, each with whether it is at the position of the others.
+        self.schedulers = WeakKeyDictionary[Scheduler, bool]()
 
     @property
     def size(self) -> int:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._tensor_memory import overwrite
 from .codec import flat_bytes
 
 #: The size up to which a buffer is checked for changes after every micro-batch. Larger buffers are checked only if they
@@ -59,14 +60,6 @@ def is_overwritten(old: Tensor | None, new: Tensor | None) -> bool:
     return is_comparable and not identical(old, new)
 
 
-def overwrite(tensor: Tensor, value: Tensor) -> None:
-    """Sets the contents and shape of `tensor` without invalidating autograd graphs that use it."""
-    if (tensor.shape, tensor.dtype) == (value.shape, value.dtype):
-        tensor.data.copy_(value)
-    else:
-        tensor.data = value.to(tensor.device, copy=True)
-
-
 class Snapshot:
     """The saved buffers of a layer: all of them, or the small persistent ones and those named in `mutable`."""
 
@@ -96,6 +89,11 @@ class Snapshot:
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
                 continue  # this is a cache, and restoring only the buffer could contradict the module's attributes
             if not identical(current, saved):
+                if buffer.is_persistent and current.layout != torch.strided:
+                    raise ValueError(
+                        f"sparse buffer {buffer.attribute} of {type(buffer.module).__name__} changes in the forward "
+                        "pass, which is unsupported; store it as a dense tensor"
+                    )
                 changed[buffer.name] = current.detach().clone()
                 self.restored.append(buffer)
                 if current is buffer.tensor:

@@ -18,7 +18,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from .._checksum import checksum
-from .buffers import Snapshot, buffers_of, overwrite
+from .._tensor_memory import overwrite
+from .buffers import Snapshot, buffers_of
 from .codec import describe
 from .collation import collate_without_padding, list_advice
 from .local_state import LocalState

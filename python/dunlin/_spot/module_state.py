@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from .._references import MISSING
-from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
+from .._tensor_memory import overwrite
+from .buffers import MAX_CHECKED_ELEMENTS, identical
 from .dataflow import version_of
 from .watchers import DICT_TYPES, Write, assign_item, changed_keys
 

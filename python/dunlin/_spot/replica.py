@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .. import _torch_state
+from .._tensor_memory import overwrite
 from . import buffers, codec, fused_adam
 from .allocator import MemoryBudget, release_free_memory
 from .caches import CacheMonitor, Changes
@@ -347,7 +348,7 @@ class Replica:
             last_updates.update(updates)
             squared_norms.update(norms)
             for index, name, value in current:
-                buffers.overwrite(self._model.layers[index].get_buffer(name), value)
+                overwrite(self._model.layers[index].get_buffer(name), value)
             for index, found in rates.items():
                 if not np.allclose(found, expected := self._learning_rates(index, step), rtol=_RATE_TOLERANCE, atol=0):
                     raise ValueError(
@@ -405,7 +406,7 @@ class Replica:
         self._layout.assign(first, last, gradient, hooked, scale)
         for index in range(first, last):
             for name, value in new_buffers.get(index, {}).items():
-                buffers.overwrite(self._model.layers[index].get_buffer(name), value)
+                overwrite(self._model.layers[index].get_buffer(name), value)
 
     def apply(self, step: int, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Updates a range of layers with their part of the gradient."""

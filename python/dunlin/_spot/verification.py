@@ -27,8 +27,9 @@ from torch.optim import Optimizer
 
 from .._core import squared_norm
 from .._optimizer_state import has_evaluation_weights, load_exactly
+from .._tensor_memory import overwrite
 from . import fused_adam
-from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
+from .buffers import MAX_CHECKED_ELEMENTS, buffers_of
 from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
 from .late_buffers import BufferKey

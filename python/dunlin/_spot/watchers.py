@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from .._references import MISSING
-from .buffers import identical, overwrite
+from .._tensor_memory import overwrite
+from .buffers import identical
 from .dataflow import version_of
 
 #: The types that count as dicts. Other subclasses may run code when they are read.

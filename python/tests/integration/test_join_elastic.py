@@ -254,6 +254,40 @@ def test_a_replacement_rejects_learning_rates_that_would_lag(strategy, schedule,
     assert error in late
 
 
+def train_with_late_state():
+    """The script creates buffers before the failure, and a scheduler after it. Return those and the last rate."""
+    warnings.filterwarnings("error", "dunlin.join: (buffer|.*learning rates)")
+    model, scheduler = mlp(), None
+    model.register_buffer("center", None)
+    model.register_buffer("scale", torch.tensor(0))
+    flock = dunlin.join(model, optimizer := sgd(model), "local:3")
+    loader = flock.loader(classification(48), 2)
+    for epoch in range(4):
+        if epoch == 3:
+            scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
+        for index, batch in enumerate(loader):
+            if model.center is None:
+                model.center, model.scale = torch.tensor(epoch + 0.5), torch.tensor(epoch + 0.25)
+                model.register_buffer("start", torch.tensor(epoch))
+            if (epoch, index) == (1, 0) and flock.rank < 2:
+                await_all_ranks()
+                if flock.rank == 1:
+                    die()
+            await_joiner(flock, 2)
+            train(model, optimizer, [batch])
+            if scheduler is not None:
+                scheduler.step()
+    buffers = {name: buffer.item() for name, buffer in model.named_buffers()}
+    flock.leave()
+    return buffers, optimizer.param_groups[0]["lr"]
+
+
+def test_a_replacement_receives_new_buffers_and_may_create_a_scheduler():
+    first, late = launch(train_with_late_state, replace=True)
+    assert late == first
+    assert late[0] == {"center": 0.5, "scale": 0.25, "start": 0}
+
+
 def warnings_about_a_hidden_count(strategy):
     """The schedule is constant at the end, so the rates of the replacement are wrong only in between."""
     messages, calls = [], iter(range(1, 100))

@@ -73,6 +73,15 @@ def test_a_block_that_replaces_its_buffer_does_not_prevent_a_split(update):
     assert_matches_plain(make, micro_batches=1)
 
 
+def test_a_sparse_buffer_that_changes_is_an_error():
+    observer = Observer(lambda old, _: 2 * old, width=4)
+    observer.statistic = torch.ones(4).to_sparse()
+    task = program(nn.Identity(), [3, 3, 3])
+    task.model = Stack(observer)
+    with pytest.raises(ValueError, match="sparse buffer statistic of Observer changes"):
+        task.train(micro_batches=1)
+
+
 def test_a_later_change_of_a_buffer_outside_the_blocks_is_an_error():
     task = program(Observer(lambda old, rows: rows.amax(0) if len(rows) > 12 else old, width=4), [3, 9])
     with pytest.raises(RuntimeError, match=r"modified a buffer outside its blocks \(outer\.statistic\)"):
