@@ -58,9 +58,10 @@ class RateCheck:
         if schedulers.has_advanced_to(rates, previous.positions):
             return
         # All workers create a later scheduler at the same step. If not, `compare` notices.
-        new = [each for each in state.find_script_objects().schedulers if each not in known]
+        found = state.find_script_objects().schedulers
+        new = [each for each in found if each.optimizer is optimizer and each not in known]
         known.update(dict.fromkeys(new, True))
-        if not any(each.optimizer is optimizer and schedulers.may_have_set(each, rates) for each in new):
+        if not any(schedulers.may_have_set(each, rates) for each in new):
             self._group.fail(
                 "this process joined late, so the learning rates that the script computes for each batch lag. Use a "
                 "scheduler of torch.optim.lr_scheduler, such as LambdaLR, and call its step() without an argument"

@@ -124,6 +124,22 @@ class Replica:
         models = self.models.items()
         return {_qualified_name(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
 
+    def persistent_buffers(self) -> list[str]:
+        """Return the names of the buffers that a ``state_dict`` would include."""
+        return [
+            _qualified_name(key, f"{prefix}.{name}" if prefix else name)
+            for key, model in self.models.items()
+            for prefix, module in model.named_modules()
+            for name, buffer in module._buffers.items()
+            if buffer is not None and name not in module._non_persistent_buffers_set
+        ]
+
+    def replace_buffer(self, old: Tensor, new: Tensor) -> None:
+        """Register `new` wherever `old` is registered."""
+        for module in self.modules().values():
+            for name in [name for name, buffer in module._buffers.items() if buffer is old]:
+                setattr(module, name, new)
+
     def running_statistics(self) -> dict[str, nn.Module]:
         """Return the names of the buffers in which normalization layers keep statistics, each with its layer."""
         return {

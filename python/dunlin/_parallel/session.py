@@ -35,6 +35,11 @@ _AMBIGUOUS_OPTIMIZERS = (
     "several {} optimizers have the same parameters, so this late joiner has given all of them the state of the one "
     "that stepped last. That is wrong if the script uses more than one; keep each in a variable of the training loop"
 )
+_UNMATCHED_BUFFER = (
+    "this process joined late, and the others have created or removed buffer {} during training. That is not copied, "
+    "so it trains differently unless the script repeats the change exactly. Register the buffer as a tensor from the "
+    "start, and keep it"
+)
 _OUTDATED_MODULE = (
     "this process joined late, and its layer {} outside the joined models has other weights than on the other "
     "processes. If the loss uses that module, or the script saves it, as with a teacher or a moving average, the "
@@ -251,6 +256,9 @@ class Session:
         strategy.schedulers.update({each: each in copied for each in objects.schedulers})
         if ambiguous:
             strategy.group.warn_once("optimizers", _AMBIGUOUS_OPTIMIZERS.format(type(ambiguous[0]).__name__))
+        # Creating a buffer here could make the script skip an initialization that sets other attributes too.
+        if names := set(snapshot["persistent"]).symmetric_difference(self.replica.persistent_buffers()):
+            strategy.group.warn_once("buffers", _UNMATCHED_BUFFER.format(min(names)))
         outside = outside_modules.summarize(self.replica, objects.modules)
         if layer := outside_modules.find_outdated(outside, snapshot["outside"]):
             strategy.group.warn_once("outside", _OUTDATED_MODULE.format(layer))
@@ -364,6 +372,7 @@ class Session:
             "cursors": {tuple(key): vars(cursor) for key, cursor in cursors.items()},
             "datasets": self.sampler.datasets,
             "outside": outside_modules.summarize(self.replica, objects.modules),
+            "persistent": self.replica.persistent_buffers(),
             "schedulers": schedulers.states(self.replica, objects.schedulers),
             "numbers": counters.find_numbers(self.replica),
             "counts": [self._strategy.steps, self.sampler.batches, *delivered],

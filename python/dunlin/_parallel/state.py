@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
-from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -59,7 +57,9 @@ def load_model_state(replica: Replica, state: State) -> None:
     tensors = state["tensors"]
     load_tensors(unwrap(replica.parameters()), tensors)
     for name, buffer in replica.buffers().items():
-        if name in tensors:
+        if name in tensors and tensors[name].layout != buffer.layout:
+            replica.replace_buffer(buffer, tensors[name].to(buffer.device, copy=True))
+        elif name in tensors:
             overwrite(buffer, tensors[name])
     for name, module in replica.modules().items():
         if name in state["extra"]:
@@ -169,7 +169,6 @@ def training_state(replica: Replica, objects: ScriptObjects) -> State:
             if parameter.grad is not None
         },
         "scalers": [scaler.state_dict() for scaler in objects.scalers],
-        "persistent": {name: _persistent_buffers(module) for name, module in replica.modules().items()},
     }
 
 
@@ -190,7 +189,6 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
             )
         _load_optimizer_state(replica, saved, optimizer)
     load_model_state(replica, state)
-    _create_missing_buffers(replica, state["persistent"])
     for name, parameter in replica.parameters().items():
         gradient = state["gradients"].get(name)
         parameter.grad = None if gradient is None else gradient.to(parameter.device)
@@ -199,23 +197,6 @@ def load_training_state(replica: Replica, objects: ScriptObjects, state: State) 
     for scaler in objects.scalers if state["scalers"] else []:
         scaler.load_state_dict(state["scalers"][0])
     return [optimizer for optimizer in optimizers if optimizer not in keys]
-
-
-def _persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the module's own buffers, except for caches. `dumps` stores their values only once."""
-    caches = getattr(module, "_non_persistent_buffers_set", ())
-    return {name: buffer.detach() for name, buffer in module.named_buffers(recurse=False) if name not in caches}
-
-
-def _create_missing_buffers(replica: Replica, saved: dict[str, dict[str, Tensor]]) -> None:
-    """Add the buffers that the other workers have created during training, as from their first batch."""
-    for module_name, module in replica.modules().items():
-        for name, value in saved.get(module_name, {}).items():
-            if getattr(module, name, None) is None:
-                with suppress(AttributeError):
-                    delattr(module, name)
-                parameters = chain(module.parameters(), replica.parameters().values())
-                module.register_buffer(name, value.to(next(parameters).device, copy=True))
 
 
 def _drop_unportable(state: State) -> State:

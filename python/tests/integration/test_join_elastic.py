@@ -254,38 +254,49 @@ def test_a_replacement_rejects_learning_rates_that_would_lag(strategy, schedule,
     assert error in late
 
 
-def train_with_late_state():
-    """The script creates buffers before the failure, and a scheduler after it. Return those and the last rate."""
-    warnings.filterwarnings("error", "dunlin.join: (buffer|.*learning rates)")
-    model, scheduler = mlp(), None
-    model.register_buffer("center", None)
+def train_with_late_state(change):
+    """The script changes its buffers before the failure, and creates schedulers after it."""
+    model, schedulers, messages = mlp(), [], []
+    warnings.showwarning = lambda message, *_: messages.append(str(message))
+    model.register_buffer("lazy", None if change == "create" else torch.ones(()))
     model.register_buffer("scale", torch.tensor(0))
-    flock = dunlin.join(model, optimizer := sgd(model), "local:3")
+    model.register_buffer("graph", torch.eye(2))
+    optimizers = [sgd(model[0]), sgd(model[-1])]
+    flock = dunlin.join(model, optimizers[0], "local:3")
     loader = flock.loader(classification(48), 2)
     for epoch in range(4):
         if epoch == 3:
-            scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
+            schedulers = [lr_scheduler.ExponentialLR(optimizer, 0.9) for optimizer in optimizers]
         for index, batch in enumerate(loader):
-            if model.center is None:
-                model.center, model.scale = torch.tensor(epoch + 0.5), torch.tensor(epoch + 0.25)
-                model.register_buffer("start", torch.tensor(epoch))
+            if (epoch, index) == (0, 0):
+                model.scale, model.graph = torch.tensor(0.25), torch.ones(2, 2).to_sparse()
+                model.lazy = None if change == "remove" else torch.ones(())
             if (epoch, index) == (1, 0) and flock.rank < 2:
                 await_all_ranks()
                 if flock.rank == 1:
                     die()
             await_joiner(flock, 2)
-            train(model, optimizer, [batch])
-            if scheduler is not None:
+            train(model, optimizers[0], [batch])
+            optimizers[1].step()
+            optimizers[1].zero_grad()
+            for scheduler in schedulers:
                 scheduler.step()
-    buffers = {name: buffer.item() for name, buffer in model.named_buffers()}
+    state = model.scale.item(), model.graph.values().sum().item(), optimizers[1].param_groups[0]["lr"]
     flock.leave()
-    return buffers, optimizer.param_groups[0]["lr"]
+    # `index` lags on the replacement, which has its own warning.
+    return state, [message for message in messages if "dunlin" in message and "counters lag" not in message]
 
 
-def test_a_replacement_receives_new_buffers_and_may_create_a_scheduler():
-    first, late = launch(train_with_late_state, replace=True)
-    assert late == first
-    assert late[0] == {"center": 0.5, "scale": 0.25, "start": 0}
+def test_a_replacement_receives_converted_buffers_and_may_create_a_scheduler():
+    first, late = launch(train_with_late_state, None, replace=True)
+    assert late == first == ((0.25, 4, first[0][2]), [])
+
+
+@pytest.mark.parametrize("change", ["create", "remove"])
+def test_a_replacement_warns_about_a_buffer_that_only_one_side_has(change):
+    (_, first), (_, (late,)) = launch(train_with_late_state, change, replace=True)
+    assert first == []
+    assert "created or removed buffer lazy" in late
 
 
 def warnings_about_a_hidden_count(strategy):
