@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._checksum import checksum
+from .._module_buffers import Buffer, buffers_of
 from .error_feedback import ErrorFeedback
 from .gradient_buffer import GradientBuffer
 
@@ -126,29 +127,26 @@ class Replica:
 
     def persistent_buffers(self) -> list[str]:
         """Return the names of the buffers that a ``state_dict`` would include."""
-        return [
-            _qualified_name(key, f"{prefix}.{name}" if prefix else name)
-            for key, model in self.models.items()
-            for prefix, module in model.named_modules()
-            for name, buffer in module._buffers.items()
-            if buffer is not None and name not in module._non_persistent_buffers_set
-        ]
+        return [name for name, buffer in self._registered_buffers() if buffer.is_persistent]
 
     def replace_buffer(self, old: Tensor, new: Tensor) -> None:
         """Register `new` wherever `old` is registered."""
-        for module in self.modules().values():
-            for name in [name for name, buffer in module._buffers.items() if buffer is old]:
-                setattr(module, name, new)
+        for _, buffer in self._registered_buffers():
+            if buffer.tensor is old:
+                setattr(buffer.module, buffer.attribute, new)
 
     def running_statistics(self) -> dict[str, nn.Module]:
         """Return the names of the buffers in which normalization layers keep statistics, each with its layer."""
         return {
-            _qualified_name(key, f"{prefix}.{name}" if prefix else name): layer
-            for key, model in self.models.items()
-            for prefix, layer in model.named_modules()
-            for name, buffer in layer._buffers.items()  # `named_buffers` would take longer than the walk itself.
-            if buffer is not None and name.endswith(("running_mean", "running_var", "num_batches_tracked"))
+            name: buffer.module
+            for name, buffer in self._registered_buffers()
+            if buffer.attribute.endswith(("running_mean", "running_var", "num_batches_tracked"))
         }
+
+    def _registered_buffers(self) -> list[tuple[str, Buffer]]:
+        """Return the buffers with their names. Unlike `buffers`, this lists a shared one in each of its modules."""
+        models = self.models.items()
+        return [(_qualified_name(key, buffer.name), buffer) for key, model in models for buffer in buffers_of(model)]
 
     def modules(self) -> dict[str, nn.Module]:
         """Return all modules by name."""

@@ -4,42 +4,18 @@ Every micro-batch starts from the same values. After the step, a buffer becomes 
 A buffer that is only a cache is restored by `caches` first, and so does not count as changed.
 """
 
-from collections.abc import Collection, Iterator
-from typing import NamedTuple
+from collections.abc import Collection
 
 import torch
 from torch import Tensor, nn
 
+from .._module_buffers import Buffer, buffers_of
 from .._tensor_memory import overwrite
 from .codec import flat_bytes
 
 #: The size up to which a buffer is checked for changes after every micro-batch. Larger buffers are checked only if they
 #: changed during profiling.
 MAX_CHECKED_ELEMENTS = 1 << 16
-
-
-class Buffer(NamedTuple):
-    """A buffer and where it is registered."""
-
-    name: str
-    tensor: Tensor
-    module: nn.Module
-    attribute: str
-    is_persistent: bool
-
-    def current(self) -> Tensor | None:
-        """Returns what the module now holds in place of `tensor`."""
-        found: Tensor | None = getattr(self.module, self.attribute, None)
-        return found
-
-
-def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
-    """Yields the buffers of a layer."""
-    for prefix, module in layer.named_modules():
-        for attribute, tensor in module._buffers.items():
-            if tensor is not None:
-                is_persistent = attribute not in module._non_persistent_buffers_set
-                yield Buffer(f"{prefix}.{attribute}".removeprefix("."), tensor, module, attribute, is_persistent)
 
 
 def identical(first: Tensor, second: Tensor) -> bool:

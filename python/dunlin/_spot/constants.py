@@ -18,8 +18,8 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from .._module_buffers import buffers_of
 from .._tensor_summary import synthetic_values
-from .buffers import buffers_of
 from .codec import is_dense, raw_bytes
 from .divergence import platform_of
 from .model import Model

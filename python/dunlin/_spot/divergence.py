@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from .buffers import buffers_of
+from .._module_buffers import buffers_of
 from .codec import Bytes, flat_bytes, pack, unpack
 from .devices import is_half
 from .model import Model

@@ -18,8 +18,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from .._checksum import checksum
+from .._module_buffers import buffers_of
 from .._tensor_memory import overwrite
-from .buffers import Snapshot, buffers_of
+from .buffers import Snapshot
 from .codec import describe
 from .collation import collate_without_padding, list_advice
 from .local_state import LocalState

@@ -4,6 +4,7 @@ from collections.abc import Collection
 
 from torch import Tensor, nn
 
+from .._module_buffers import Buffer
 from . import buffers, caches
 from .module_state import Entry, ModuleState
 
@@ -56,7 +57,7 @@ class PassSnapshot:
         changes = ((state, state.changes()) for state in self.modules if state.module in modules)
         return [state for state, new in changes if new and not caches.entries_to_restore(state, new, self._running)]
 
-    def filled_tables(self) -> list[buffers.Buffer]:
+    def filled_tables(self) -> list[Buffer]:
         """Returns the buffers that `rewind` has restored although their module has recorded a new length."""
         owners = {state.module for state, entry in self._lengths() if state.label(entry) not in self._running}
         return [buffer for buffer in self._restored_buffers() if buffer.module in owners]
@@ -78,7 +79,7 @@ class PassSnapshot:
         """Describes the caches that `rewind` restored."""
         return caches.describe(self._caches)
 
-    def _restored_buffers(self) -> list[buffers.Buffer]:
+    def _restored_buffers(self) -> list[Buffer]:
         return [buffer for index in self.changed_buffers for buffer in self._layers[index].restored]
 
     def _lengths(self) -> list[tuple[ModuleState, Entry]]:

@@ -23,8 +23,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .._module_buffers import Buffer, buffers_of
 from .argument_changes import ArgumentSnapshot, apply_changes
-from .buffers import Buffer, buffers_of, is_overwritten
+from .buffers import is_overwritten
 from .caches import is_table
 from .codec import construct, describe
 from .dataflow import version_of

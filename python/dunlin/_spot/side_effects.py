@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._module_buffers import buffers_of
 from .._optimizer_state import has_evaluation_weights
-from .buffers import buffers_of
 from .dataset_digest import scan
 from .determinism import allowing_any_kernel
 from .fingerprint import Fingerprint, probe_behavior

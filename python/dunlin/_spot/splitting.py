@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._module_buffers import buffers_of
 from .autograd_graph import discarding_activations
-from .buffers import Snapshot, buffers_of
+from .buffers import Snapshot
 from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow

@@ -26,10 +26,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._core import squared_norm
+from .._module_buffers import buffers_of
 from .._optimizer_state import has_evaluation_weights, load_exactly
 from .._tensor_memory import overwrite
 from . import fused_adam
-from .buffers import MAX_CHECKED_ELEMENTS, buffers_of
+from .buffers import MAX_CHECKED_ELEMENTS
 from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
 from .late_buffers import BufferKey

@@ -3,10 +3,9 @@
 import dunlin
 import pytest
 import torch
-from dunlin._distributed.backend import Backend
-from dunlin._distributed.connection import connect
 from dunlin._distributed.settings import Settings
 from join_support import assert_identical, classification, launch, launcher_rank, mlp, sgd, train
+from test_distributed_backend import in_group
 from torch import nn
 
 DATA = classification(16)
@@ -74,6 +73,11 @@ class QuantizedScale(nn.Module):
         return hidden * self.weight.codes
 
 
+def train_with_ddp(model, optimizer, batches):
+    train(wrapped := nn.parallel.DistributedDataParallel(model, init_sync=False), optimizer, batches)
+    wrapped.eval()
+
+
 def train_beside_a_quantized_weight(interface, strategy):
     rank = launcher_rank()
     model = mlp(QuantizedScale(rank if interface == "join" else 0))
@@ -83,11 +87,7 @@ def train_beside_a_quantized_weight(interface, strategy):
         train(model, optimizer, batches)
         flock.leave()
     else:
-        Backend(Settings(strategy), connect(Settings(strategy)))
-        torch.distributed.init_process_group("gloo")
-        train(wrapped := nn.parallel.DistributedDataParallel(model, init_sync=False), optimizer, batches)
-        wrapped.eval()
-        torch.distributed.destroy_process_group()
+        in_group(Settings(strategy), train_with_ddp, model, optimizer, batches)
     return [getattr(parameter, "codes", parameter.detach()) for parameter in model.parameters()]
 
 
