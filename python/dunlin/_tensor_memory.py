@@ -64,10 +64,14 @@ def overwrite(tensor: Tensor, value: Tensor) -> None:
         with torch.no_grad():
             value = value.to(tensor.device)
             tensor.resize_as_sparse_(value).copy_(value)
-    elif tensor.layout == torch.strided and is_alike and 0 not in tensor.stride():
+    elif tensor.layout == torch.strided and is_alike and not _is_expanded(tensor):
         tensor.data.copy_(value)
     else:
         tensor.data = value.to(tensor.device, copy=True)
+
+
+def _is_expanded(tensor: Tensor) -> bool:
+    return any(size > 1 and not stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
 
 
 def gpu_memory_bytes(device: torch.device) -> int:

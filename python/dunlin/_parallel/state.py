@@ -73,10 +73,10 @@ def load_tensors(targets: dict[str, Tensor], values: dict[str, Tensor]) -> None:
 
 
 def load_tensor(target: Tensor, value: Tensor) -> None:
-    """Overwrite `target` without invalidating a retained autograd graph. It keeps its type unless it is resized."""
-    if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
-        target.data.copy_(value)
-    elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
+    """Call `overwrite`, except that `target` keeps its type unless it is resized. Parameters are never resized."""
+    if target.shape == value.shape:
+        overwrite(target, value if value.dtype == target.dtype else value.to(target.dtype))
+    elif not isinstance(target, nn.Parameter):
         overwrite(target, value)
 
 

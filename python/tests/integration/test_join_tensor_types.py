@@ -40,6 +40,20 @@ def test_all_ranks_get_the_sparse_buffers_of_the_leader(strategy):
     assert_identical([*launch(copy_sparse_buffers, strategy), [random_graph(seed) for seed in (0, 0, 10, 10)]])
 
 
+def copy_parameters_with_zero_strides(strategy):
+    model, value = mlp(), torch.tensor([1.0 + launcher_rank()])
+    model.single = nn.Parameter(value.clone().as_strided([1], [0]), requires_grad=False)
+    model.expanded = nn.Parameter(value.expand(3), requires_grad=False)
+    dunlin.join(model, sgd(model), strategy).leave()
+    return [parameter.detach() for parameter in (model.single, model.expanded)]
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "local:4"])
+def test_all_ranks_get_the_expanded_parameters_of_the_leader(strategy):
+    expected = [torch.ones(1), torch.ones(3)]
+    assert_identical([*launch(copy_parameters_with_zero_strides, strategy), expected])
+
+
 class Quantized(torch.Tensor):
     """Like the weights of torchao, it keeps its values in another tensor and supports almost no operation."""
 
