@@ -78,10 +78,10 @@ def unpack(encoded: Bytes | Tensor, device: torch.device | str = "cpu") -> Any:
     """Decodes the result of `pack` or `pack_on`. On the same device, the tensors share memory with `encoded`."""
     packed = encoded.view(torch.uint8) if isinstance(encoded, Tensor) else torch.from_numpy(encoded)
 
-    def host_bytes(start: int, end: int) -> bytes:
+    def header_bytes(start: int, end: int) -> bytes:
         return bytes(packed[start:end].cpu().numpy() if isinstance(encoded, Tensor) else encoded[start:end])
 
-    header_end = _LENGTH_BYTES + int.from_bytes(host_bytes(0, _LENGTH_BYTES), "little")
+    header_end = _LENGTH_BYTES + int.from_bytes(header_bytes(0, _LENGTH_BYTES), "little")
     start = aligned(header_end)
 
     def read(dtype: torch.dtype, shape: list[int], requires_grad: bool) -> Tensor:
@@ -93,7 +93,7 @@ def unpack(encoded: Bytes | Tensor, device: torch.device | str = "cpu") -> Any:
         # Unlike a view, `data` has its own version counter, so changing one tensor does not invalidate the others.
         return tensor.reshape(shape).data.to(device).requires_grad_(requires_grad)
 
-    return construct(json.loads(host_bytes(_LENGTH_BYTES, header_end)), read)
+    return construct(json.loads(header_bytes(_LENGTH_BYTES, header_end)), read)
 
 
 def aligned(size: int) -> int:
@@ -115,7 +115,10 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 
 def raw_bytes(tensor: Tensor) -> Bytes:
-    """Returns `flat_bytes` as a NumPy array."""
+    """Returns `flat_bytes` as a NumPy array that may be kept, unlike that of `host_bytes`.
+
+    PyTorch then refuses to resize a CPU tensor, which would free the memory of the array.
+    """
     flat = flat_bytes(tensor)
     return np.asarray((flat if flat.is_cpu else host_copy(flat)).numpy())
 

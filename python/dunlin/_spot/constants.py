@@ -19,8 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from .._module_buffers import buffers_of
+from .._tensor_memory import host_bytes
 from .._tensor_summary import synthetic_values
-from .codec import is_dense, raw_bytes
+from .codec import is_dense
 from .divergence import platform_of
 from .model import Model
 from .paging import page_out
@@ -314,7 +315,7 @@ def _is_plain(tensor: Tensor) -> bool:
 
 def _sample(tensor: Tensor, is_complete: bool) -> Tensor:
     """Returns evenly spaced values of a tensor, or all of them, as finite `float32` numbers."""
-    encoded = raw_bytes(tensor).tobytes() if is_complete else sampled_values(tensor)
+    encoded = host_bytes(tensor).tobytes() if is_complete else sampled_values(tensor)
     values = torch.frombuffer(bytearray(encoded), dtype=tensor.dtype)
     return (torch.view_as_real(values).flatten() if values.is_complex() else values).float().nan_to_num()
 

@@ -15,8 +15,9 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from .._tensor_memory import host_bytes
 from .call_sites import Stack, describe_site, iteration_of, user_stack
-from .codec import is_dense, raw_bytes
+from .codec import is_dense
 from .detached_loss import DetachedLoss
 from .interception import Interceptor
 from .nested import tensors
@@ -181,7 +182,7 @@ class _Tracer(Interceptor):
         elif is_stand_in(outputs[0]) and (outputs[0].ndim == 0 or name == "unique"):
             return result  # this replayed statistic of an earlier segment is neither a count nor a term
         elif name == "unique" and not self._is_learned(outputs[0]):
-            self._distinct_values = crc32(raw_bytes(outputs[0]).data)
+            self._distinct_values = crc32(host_bytes(outputs[0]).data)
         elif _has_data_dependent_size(name, args, kwargs):
             origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
         elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:

@@ -19,8 +19,9 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from .. import _torch_state
+from .._tensor_memory import host_bytes
 from .allocator import MAX_HEAP_BYTES, map_file, move_mapping, release_mapped_pages, unmap
-from .codec import is_dense, raw_bytes
+from .codec import is_dense
 
 #: The size from which a tensor is worth a file of its own.
 _MIN_PAGED_BYTES = 1 << 17
@@ -36,7 +37,7 @@ def paged_copy(tensor: Tensor) -> Tensor:
     """Returns a paged copy of a tensor. It is an ordinary copy if the tensor is small, or if the disk is full."""
     if _IS_SUPPORTED and tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= _MIN_PAGED_BYTES:
         with suppress(OSError), TemporaryFile(prefix=_FILE_PREFIX) as file:
-            file.write(raw_bytes(tensor).data)  # writing through the mapping would turn a full disk into SIGBUS
+            file.write(host_bytes(tensor).data)  # writing through the mapping would turn a full disk into SIGBUS
             file.flush()
             return torch.frombuffer(_map(file.fileno(), tensor.nbytes), dtype=tensor.dtype).view(tensor.shape)
     return tensor.detach().clone()

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._references import MISSING, Named, captured_objects, cell_contents, is_library, slots_of, wrapped_objects
-from .codec import raw_bytes
+from .._tensor_memory import host_bytes
 from .paging import page_out
 
 #: The approximate number of values that are compared per tensor or list of scalars, because training waits for that.
@@ -137,7 +137,7 @@ def sampled_values(tensor: Tensor) -> bytes:
     else:
         sample = data[tuple(map(torch.from_numpy, np.unravel_index(np.arange(0, data.numel(), stride), data.shape)))]
     page_out([tensor])
-    return raw_bytes(sample).tobytes()
+    return host_bytes(sample).tobytes()
 
 
 def _expand_container(path: str, container: Any, pending: deque[Named]) -> object:
