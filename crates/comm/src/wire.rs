@@ -20,6 +20,7 @@
 //! arrive, so a false value of `rest` cannot cause a large allocation.
 
 use crate::{Buffer, Error, Result};
+use dunlin_math::checksum::update_checksum;
 use std::hash::Hasher;
 use std::sync::Arc;
 use twox_hash::XxHash3_64 as Xxh3;
@@ -197,9 +198,7 @@ fn checksum(header: &[u8], head: &[u8], body: &[u8]) -> u64 {
         return Xxh3::oneshot(&bytes[..length]);
     }
     let mut hasher = Xxh3::new();
-    hasher.write(header);
-    hasher.write(head);
-    hasher.write(body);
+    [header, head, body].into_iter().for_each(|bytes| update_checksum(&mut hasher, bytes));
     hasher.finish()
 }
 
@@ -258,7 +257,7 @@ impl Header {
     /// while they are still in the CPU cache.
     pub fn hasher(&self) -> Xxh3 {
         let mut hasher = Xxh3::new();
-        hasher.write(&self.bytes[..HASHED_HEADER_BYTES]);
+        update_checksum(&mut hasher, &self.bytes[..HASHED_HEADER_BYTES]);
         hasher
     }
 

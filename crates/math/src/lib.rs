@@ -7,6 +7,7 @@
 //!
 //! In this crate, a *lane* is an element of a SIMD vector, not a logical worker.
 
+pub mod checksum;
 mod compat;
 pub mod float_compression;
 pub mod isa;

@@ -4,6 +4,7 @@ use super::ReadOutcome;
 use crate::tls::{ALERT_PREFIX, tls_required};
 use crate::wire::{Frame, HEADER_BYTES, Header};
 use crate::{Buffer, Channel, Result};
+use dunlin_math::checksum::update_checksum;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 use std::io::{IoSliceMut, Read};
@@ -87,7 +88,7 @@ impl PartialFrame {
     fn consume(&mut self, bytes: &[u8]) -> usize {
         let (head, rest) = bytes.split_at(bytes.len().min(self.header.head_bytes - self.head.len()));
         if let Some(hasher) = &mut self.hasher {
-            hasher.write(head);
+            update_checksum(hasher, head);
         }
         self.head.extend_from_slice(head);
         let body = &rest[..rest.len().min(self.missing_body_bytes())];
@@ -103,7 +104,7 @@ impl PartialFrame {
     /// Accounts for `length` bytes that were written into the body.
     fn record_body_bytes(&mut self, length: usize) {
         if let Some(hasher) = &mut self.hasher {
-            hasher.write(&self.body.bytes()[self.body_filled..][..length]);
+            update_checksum(hasher, &self.body.bytes()[self.body_filled..][..length]);
         }
         self.body_filled += length;
     }

@@ -11,6 +11,7 @@ use crate::messages::{count_with_noun, join_truncated};
 use crate::multi_file;
 use crate::storage::{self, CopyTime, Metadata, table_formats};
 use dunlin_error::{Error, Result};
+use dunlin_math::checksum::update_checksum;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -102,7 +103,7 @@ fn base_name(name: &str) -> &str {
 fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
     let mut hasher = XxHash3_64::new();
     storage::scan(name, 0..bytes, |bytes| {
-        hasher.write(bytes);
+        update_checksum(&mut hasher, bytes);
         group.report_progress();
     })?;
     Ok(hasher.finish())

@@ -4,6 +4,7 @@ use super::{FileEntry, LaneState};
 use crate::data::{ChunkLocation, ScratchFile};
 use crate::util::postcard_io::from_reader;
 use crate::{Error, Result};
+use dunlin_math::checksum::update_checksum;
 use dunlin_store::Store;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -132,7 +133,7 @@ impl<'a> FileContents<'a> {
     pub(super) fn entry(&self, name: &str) -> Result<FileEntry> {
         let mut hasher = XxHash3_64::new();
         for segment in &self.0 {
-            hasher.write(&segment.bytes()?);
+            update_checksum(&mut hasher, &segment.bytes()?);
         }
         Ok(self.hashed_entry(name, &hasher))
     }
@@ -147,7 +148,7 @@ impl<'a> FileContents<'a> {
         store.upload(name, self.size(), |offset, length| {
             let part = self.read(offset as usize, length)?;
             if offset == hashed.get() {
-                hasher.borrow_mut().write(&part);
+                update_checksum(&mut hasher.borrow_mut(), &part);
                 hashed.set(offset + part.len() as u64);
             }
             Ok(part)

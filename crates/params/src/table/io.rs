@@ -8,6 +8,7 @@ pub use shared_file::{SharedFile, WrittenRange};
 
 use crate::table::{Element, Params, Replica, TableSpec, Type};
 use crate::{Error, Result};
+use dunlin_math::checksum::update_checksum;
 use dunlin_os::fs::AtomicFile;
 use safetensors::tensor::{Dtype, Metadata, SafeTensors, TensorInfo};
 use std::fs::File;
@@ -50,7 +51,7 @@ pub fn serialized_size(specs: &[&TableSpec]) -> Result<usize> {
 pub fn write_saved(path: &Path, params: &Params) -> Result<String> {
     let (mut output, mut hasher) = (AtomicFile::create(path).map_err(cannot_write(path))?, XxHash3_64::new());
     write_chunks(params, &|replica| replica.spec.saved, &mut |bytes| {
-        hasher.write(bytes);
+        update_checksum(&mut hasher, bytes);
         output.file().write_all(bytes).map_err(cannot_write(path))
     })?;
     output.commit().map_err(cannot_write(path))?;
@@ -380,7 +381,7 @@ fn checksum_of_open_file(mut file: &File, path: &Path) -> Result<String> {
     loop {
         match file.read(&mut buffer) {
             Ok(0) => return Ok(format!("{:016x}", hasher.finish())),
-            Ok(bytes) => hasher.write(&buffer[..bytes]),
+            Ok(bytes) => update_checksum(&mut hasher, &buffer[..bytes]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(cannot_read(path)(error)),
         }

@@ -9,6 +9,7 @@ use super::faults::{Fault, HEARTBEAT_SECONDS, MISSED_HEARTBEATS};
 use super::network::{Event, EventQueue, NetworkState, tie_breaker};
 use crate::wire::Frame;
 use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
+use dunlin_math::checksum::update_checksum;
 use std::collections::VecDeque;
 use std::fmt::Write;
 use std::hash::Hasher;
@@ -388,8 +389,8 @@ impl World {
         self.report.frames_delivered += 1;
         if self.config.record {
             let mut hasher = XxHash3_64::new();
-            hasher.write(&frame.head);
-            hasher.write(frame.body.bytes());
+            update_checksum(&mut hasher, &frame.head);
+            update_checksum(&mut hasher, frame.body.bytes());
             let (bytes, checksum) = (frame.wire_bytes(), hasher.finish());
             let transcript = &mut self.report.transcript;
             let Frame { from, to, channel, .. } = frame;
