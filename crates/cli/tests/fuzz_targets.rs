@@ -101,3 +101,13 @@ fn manifests_list_every_target() {
         }
     }
 }
+
+/// Mutations cannot repair a checksum, so frames of another wire version would test only its rejection.
+#[test]
+fn the_corpus_of_frames_has_the_current_wire_version() {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/frame");
+    for name in ["data", "goodbye"] {
+        let bytes = std::fs::read(corpus.join(name)).unwrap();
+        assert!(dunlin::comm::wire::decode(&bytes).unwrap().is_some(), "{name}");
+    }
+}
