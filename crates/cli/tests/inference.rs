@@ -255,6 +255,30 @@ fn users_with_many_ratings_fit_a_small_budget() {
     assert!(stdout(&dir, "recommend run --all --memory 16MB") == stdout(&dir, "recommend run --all"));
 }
 
+#[test]
+fn the_largest_block_of_test_pairs_counts_toward_the_budget() {
+    let dir = TestDir::new();
+    let pairs =
+        |count, users| (0..count).map(|row| format!("{},{}\n", row % users, row % 97)).collect::<String>();
+    dir.write("train.csv", pairs(40_000, 20_000));
+    dir.write("uniform.csv", pairs(400_000, 20_000)).write("skewed.csv", pairs(400_000, 10));
+    stdout(&dir, "train implicit --train train.csv --set rank=2 --epochs 1 --out run");
+    stdout(&dir, "eval run uniform.csv --memory 8MB");
+    dir.run_line("eval run skewed.csv --memory 8MB").assert_exit(2).assert_error(&["is too small"]);
+}
+
+#[test]
+fn eval_rejects_weights_that_the_metrics_would_ignore() {
+    let dir = TestDir::new();
+    let rows: String = (0..40).map(|row| format!("{},{},{}\n", row % 7, 1 + row % 3, row % 2)).collect();
+    dir.write("rows.csv", format!("x,w,label\n{rows}"));
+    stdout(&dir, "train ds-softmax --train rows.csv --ignore w --epochs 1 --out run");
+    stdout(&dir, "eval run rows.csv");
+    dir.run_line("eval run rows.csv --weight w")
+        .assert_exit(2)
+        .assert_error(&["does not support sample weights"]);
+}
+
 /// Returns ratings of 10 users for 30 items as a table with these `columns`, of which `u`, `i` and `r` name the roles.
 fn ratings_table(header: &str, columns: &str) -> String {
     let cell = |column: char, row: usize| match column {

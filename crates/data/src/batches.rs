@@ -188,6 +188,11 @@ impl Batches {
             .map_or_else(|| self.0.data.blocks[index].bytes(), |store| store.block_bytes(index))
     }
 
+    /// Returns the size of the largest block in memory.
+    pub fn max_bytes(&self) -> usize {
+        (0..self.len()).map(|index| self.bytes(index)).max().unwrap_or(0)
+    }
+
     /// Returns the number of feature rows, documents or ratings in a block.
     pub fn rows(&self, index: usize) -> usize {
         match self.0.data.blocks[index].contents {

@@ -376,20 +376,21 @@ impl<'a> TestUsers<'a> {
         let mut counts: Vec<(u32, u32, f32)> =
             known_pairs.map(|((user, item), count)| (*user, *item, *count)).collect();
         counts.sort_by_key(|(user, item, _)| (*user, *item));
-        // A pair whose counts cancel, such as a returned purchase, is not relevant.
-        let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
-        let positive_pairs =
-            duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
-        let relevant: Vec<(u32, u32)> =
-            positive_pairs.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
         let mut users = TestUsers { users: Vec::new(), seen: Vec::new(), relevant: Vec::new() };
-        for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
+        for user_pairs in counts.chunk_by(|a, b| a.0 == b.0) {
             let seen_items = match train_block.map(|block| &block.contents) {
                 Some(Contents::Ratings(seen)) => items_of(seen, user_pairs[0].0),
                 _ => &[],
             };
-            let unseen_items: Vec<u32> =
-                user_pairs.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
+            let mut sorted_seen = seen_items.to_vec();
+            sorted_seen.sort_unstable();
+            // A pair whose counts cancel, such as a returned purchase, is not relevant.
+            let unseen_items: Vec<u32> = user_pairs
+                .chunk_by(|a, b| a.1 == b.1)
+                .filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0)
+                .map(|duplicates| duplicates[0].1)
+                .filter(|item| sorted_seen.binary_search(item).is_err())
+                .collect();
             if !unseen_items.is_empty() {
                 users.users.push(user_pairs[0].0);
                 users.seen.push(seen_items);

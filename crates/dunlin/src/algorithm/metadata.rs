@@ -3,6 +3,7 @@
 
 use crate::algorithm::strategy_spec::StrategyKind;
 use crate::data::{Kind, ReadOptions};
+use crate::{Error, Result};
 use serde_json::{Map, Value};
 
 /// The description of one field of a model's `Config`.
@@ -176,6 +177,18 @@ impl ModelInfo {
     /// Returns whether the model predicts a target or a rating on data that is read with `options`.
     pub fn is_regression(&self, options: &ReadOptions) -> bool {
         options.targets || (self.data == Kind::Ratings && !self.measures_beside)
+    }
+
+    /// Returns an error if some rows `have_weights` that the model or its metrics would ignore.
+    pub(crate) fn check_weights(&self, have_weights: bool) -> Result<()> {
+        if have_weights && !self.takes_weights {
+            let name = self.name;
+            return Err(Error::Usage(format!(
+                "{name}: the rows have weights, but {name} does not support sample weights; remove \
+                 them, or choose a model that does (see `dunlin models NAME`)"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns whether `metric` is computed on test data.

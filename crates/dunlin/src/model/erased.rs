@@ -2,6 +2,7 @@
 //! compiled once rather than once per model.
 
 use super::Model;
+use crate::Result;
 use crate::Sums;
 use crate::algorithm::warm_start::{RowInitializer, WarmStart};
 use crate::algorithm::{Algorithm, Baseline, Measured, Plan, Survey, TableAccess, TrainingContext, Unit};
@@ -12,7 +13,6 @@ use crate::schedule::{Change, Exchange, Pair, Scheduled};
 use crate::sharding::{DynSharded, ShardedState};
 use crate::table::{Axis, Params, TableSpec};
 use crate::util::state_encoding::write_state;
-use crate::{Error, Result};
 use std::any::Any;
 use std::io::Write;
 use std::ops::Range;
@@ -117,7 +117,7 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     /// Serializes an optional local state for a checkpoint or another worker.
     ///
     /// # Errors
-    /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
+    /// Returns [`crate::Error::Damaged`] if serialization fails, which indicates a bug.
     fn write_local(&self, local: Option<&LocalState>, out: &mut dyn Write) -> Result<()>;
     /// Returns the output of [`DynAlgorithm::write_local`].
     fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>> {
@@ -165,20 +165,14 @@ impl<A: Algorithm> ErasedAlgorithm<A> {
     /// Constructs the algorithm with `build`.
     ///
     /// # Errors
-    /// Returns any error from `build`, or [`Error::Usage`] if the data has sample weights that the model
+    /// Returns any error from `build`, or [`crate::Error::Usage`] if the data has sample weights that the model
     /// would ignore.
     pub(super) fn new(
         model: Model,
         context: &TrainingContext,
         build: impl FnOnce() -> Result<(A, Plan)>,
     ) -> Result<ErasedAlgorithm<A>> {
-        if context.shape.total_weight > 0.0 && !A::ABOUT.takes_weights {
-            let name = A::ABOUT.name;
-            return Err(Error::Usage(format!(
-                "{name}: the rows have weights, but {name} does not support sample weights; remove \
-                 them, or choose a model that does (see `dunlin models NAME`)"
-            )));
-        }
+        A::ABOUT.check_weights(context.shape.total_weight > 0.0)?;
         let (algorithm, mut plan) = build()?;
         // With `--memory`, this is counted once the features are assigned, because most hashed features may be unused.
         if let Some(solver) = algorithm.sharded().filter(|_| context.at_hand) {

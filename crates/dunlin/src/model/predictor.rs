@@ -414,12 +414,13 @@ impl Predictor {
     /// needs only its local blocks of both.
     ///
     /// # Errors
-    /// Returns an error if a file cannot be read, or [`Error::Usage`] if the budget is too small.
+    /// Returns the errors of [`SavedModel::evaluate`], an error if a file cannot be read, or [`Error::Usage`] if the budget
+    /// is too small.
     pub fn evaluate(&mut self, data: &Batches, seen: Option<&Batches>, group: Group) -> Result<Metrics> {
         let (tasks, task_bytes) = self.plan(data, group)?;
         let threads = match seen {
             Some(seen) => {
-                let ranking_bytes = self.ranking_bytes(seen);
+                let ranking_bytes = self.ranking_bytes(data, seen);
                 self.load_items(ranking_bytes)?;
                 self.threads_for(ranking_bytes)?
             }
@@ -428,6 +429,7 @@ impl Predictor {
         let (this, algorithm) = (&*self, &*self.saved.algorithm);
         let produce = |task: usize, emit: Emit<Sums>| {
             let (block, mut sums) = (data.concat(tasks[task].blocks.clone())?, Sums::default());
+            algorithm.model().details.check_weights(!block.weights().is_empty())?;
             match (algorithm.table_access(), seen) {
                 (_, Some(seen)) => this.measure_ranking(&block, seen, &mut sums)?,
                 (TableAccess::ClassBlocks(size), None) => {
@@ -482,11 +484,11 @@ impl Predictor {
         Ok(())
     }
 
-    /// Returns the memory for ranking items on one thread, which also holds a block of `seen`.
-    fn ranking_bytes(&self, seen: &Batches) -> usize {
-        let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
+    /// Returns the memory for ranking items on one thread, which also holds and sorts a block of `data` and one of `seen`.
+    fn ranking_bytes(&self, data: &Batches, seen: &Batches) -> usize {
         self.saved.algorithm.ranking_bytes(self.saved.card.shape.rows.min(self.users_per_block()))
-            + 2 * largest
+            + 3 * data.max_bytes()
+            + 2 * seen.max_bytes()
     }
 
     /// Returns the number of threads that fit in the budget if each needs `bytes`.

@@ -462,7 +462,7 @@ impl SavedModel {
     /// Returns the test metrics on `data`.
     ///
     /// # Errors
-    /// Returns an error if the model cannot be reconstructed.
+    /// Returns an error if the model cannot be reconstructed, or if `data` has weights that the model does not support.
     pub fn evaluate(&self, data: &Data) -> Result<Metrics> {
         self.evaluate_beside(data, None)
     }
@@ -476,6 +476,7 @@ impl SavedModel {
     pub fn evaluate_beside(&self, data: &Data, trained: Option<&Data>) -> Result<Metrics> {
         let mut sums = Sums::default();
         for (index, block) in data.blocks.iter().enumerate() {
+            self.algorithm.model().details.check_weights(!block.weights().is_empty())?;
             let beside = trained.and_then(|trained| trained.blocks.get(index));
             self.algorithm.measure(
                 &Unit { beside, ..Unit::single_lane(block) },

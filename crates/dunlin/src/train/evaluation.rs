@@ -353,6 +353,7 @@ fn measure_held_out_blocks(state: &TrainingState, lane: &Lane, measure: MeasureB
     let (mut sums, mut counts) = (<[Sums; 2]>::default(), [0; 2]);
     for index in 0..lane.held_out.len() {
         let block = lane.held_out.get(index)?;
+        state.algorithm.model().details.check_weights(!block.weights().is_empty())?;
         let split = usize::from(is_validation(&block));
         // The n-th held-out block of each kind has the users of the n-th training block.
         let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
@@ -483,6 +484,7 @@ fn evaluate_row_block(
     }
     for (index, carried) in held_out_state.iter_mut().enumerate() {
         let block = lane.held_out.get(index * lane.held_out_cells + row_block % lane.held_out_cells)?;
+        state.algorithm.model().details.check_weights(!block.weights().is_empty())?;
         let unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
         let sums = &mut sums[split_index(&block)];
         std::mem::swap(&mut sums.carried, carried);

@@ -137,11 +137,10 @@ impl StreamedRecommender<'_> {
                 seen_items(seen, users)?,
             ))
         };
-        let max_block_bytes = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
         let ratings: usize = seen.rows_by_rank(group)?.iter().sum();
         let bytes_per_user = ratings * size_of::<u32>() / self.predictor.model().card.shape.rows.max(1);
         let batch_bytes = self.batch_size(share.len(), n) * bytes_per_user;
-        self.rank_in_batches(share, n, 2 * max_block_bytes + batch_bytes, &load, group, sink)
+        self.rank_in_batches(share, n, 2 * seen.max_bytes() + batch_bytes, &load, group, sink)
     }
 
     /// Passes the `n` best items for each new user to `sink`, in order, given their ratings or counts. It omits their

@@ -231,11 +231,21 @@ fn models_without_weight_support_reject_weights() {
     let positive: Vec<f32> = rows.values.iter().map(|value| value.abs()).collect();
     for model in MODELS.iter().filter(|model| model.data == Kind::Labelled && !model.details.takes_weights) {
         let mut run = crate::run(model.name, "memory").unwrap();
+        if model.name == "nmf" {
+            run.settings["components"] = COLUMNS.into();
+        }
         run.read = model.reading(&run.settings, ReadOptions::default()).unwrap();
-        let labels = Labels::Classes(&rows.classes).weighted(&rows.weights);
-        let data = Data::from_dense(&positive, COLUMNS, labels, &run.read, None).unwrap();
-        let trained = model.fit(&Cluster::Threads(1), &run, &Source::new(data, None), &mut |_| {});
-        let error = trained.err().map(|error| error.to_string()).unwrap_or_default();
-        assert!(error.contains("the rows have weights"), "{}: {error:?}", model.name);
+        let labels = Labels::Classes(&rows.classes);
+        let train = Data::from_dense(&positive, COLUMNS, labels, &run.read, None).unwrap();
+        let weighted = |training| {
+            Data::from_dense(&positive, COLUMNS, labels.weighted(&rows.weights), &run.read, training).unwrap()
+        };
+        for source in
+            [Source::new(weighted(None), None), Source::new(train.clone(), Some(weighted(Some(&train))))]
+        {
+            let trained = model.fit(&Cluster::Threads(1), &run, &source, &mut |_| {});
+            let error = trained.err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.contains("the rows have weights"), "{}: {error:?}", model.name);
+        }
     }
 }
