@@ -164,6 +164,7 @@ fn resuming_keeps_the_limit_unless_the_workers_change() {
     for (flags, is_limited) in [("--epochs 2", true), ("--epochs 3 --workers 1", false)] {
         let output = dir.run_line(&format!("train --resume --out run {flags}")).assert_exit(0);
         assert_eq!(output.err.contains("estimated memory per worker"), is_limited, "{output}");
+        assert_eq!(output.err.contains("--memory 1.00 GB is not restored"), !is_limited, "{output}");
     }
 }
 

@@ -117,6 +117,10 @@ fn unknown_ids_and_missing_training_data_are_reported() {
         "user \"u99\" is not among the 30 users in the training data; did you mean",
     );
     assert_contains(&unknown_user, "; use --new DATA to recommend for new users");
+    dir.write("indexed.csv", ",user\n0,u1\n1,u2\n");
+    dunlin(&dir, "recommend run --users indexed.csv")
+        .assert_exit(2)
+        .assert_error(&["several columns", "index=False"]);
     assert_contains(&dunlin(&dir, "recommend run").assert_exit(2).err, "no users specified; pass user IDs");
     assert_contains(
         &dunlin(&dir, "recommend run --similar zz").assert_exit(2).err,

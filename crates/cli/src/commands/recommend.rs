@@ -153,7 +153,16 @@ impl Recommend {
         };
         let indices = saved_model.names.find_rows(requested.iter().map(String::as_str));
         if indices.iter().all(Option::is_none) {
-            return Err(unknown_id_error("user", first, known_ids));
+            let has_columns =
+                self.user.is_empty() && requested.iter().all(|id| id.contains([',', ';', '\t']));
+            return Err(match self.users.as_ref().filter(|_| has_columns) {
+                Some(file) => Error::Usage(format!(
+                    "--users {}: {first:?} is not a user in the training data, and seems to have several columns; write \
+                     only the IDs, one per line (in pandas, pass index=False)",
+                    file.display()
+                )),
+                None => unknown_id_error("user", first, known_ids),
+            });
         }
         let (known_users, unknown_users): (Vec<_>, Vec<_>) =
             requested.iter().zip(indices).partition(|(_, index)| index.is_some());

@@ -7,6 +7,7 @@ use dunlin::data::{Format, Missing};
 use dunlin::model::registry;
 use dunlin::run::{PARENT_KEY, Run};
 use dunlin::strategy::StrategySpec;
+use dunlin::util::humanize::format_bytes;
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::ssh::{RECORDED_CLUSTER, is_remote_rank};
 
@@ -34,7 +35,17 @@ impl TrainFlags {
     /// With `--resume`, fills in omitted flags from the run in `--out`.
     pub(crate) fn with_saved_run(self) -> Result<TrainFlags> {
         let Some(run) = self.saved_run()? else { return Ok(self) };
-        Ok(self.with_options_of(&run))
+        let flags = self.with_options_of(&run);
+        if let (Some(bytes), None) = (run.memory, &flags.memory)
+            && flags.model.as_ref() == Some(&run.model)
+        {
+            log_line(&format!(
+                "dunlin: warning: the run's --memory {} is not restored with --workers, --servers or another --cluster; \
+                 repeat it to keep a limit",
+                format_bytes(bytes as f64)
+            ));
+        }
+        Ok(flags)
     }
 
     /// Fills in omitted flags from `run`.
