@@ -100,7 +100,7 @@ def average(layer: nn.Module, micro_batches: list[tuple[float, dict[str, Tensor]
         if all(identical(value, first) for _, value in values[1:]):
             averaged[name] = first
         else:
-            terms = [share * value.double() for share, value in values]
+            terms = [share * (value.cdouble() if value.is_complex() else value.double()) for share, value in values]
             mean = sum(terms[1:], terms[0])
-            averaged[name] = (mean if first.is_floating_point() else mean.round()).to(first.dtype)
+            averaged[name] = (mean if first.is_floating_point() or first.is_complex() else mean.round()).to(first.dtype)
     return averaged

@@ -110,6 +110,10 @@ def flat_bytes(tensor: Tensor) -> Tensor:
     """Returns the bytes of a tensor in row-major order, on its device."""
     if tensor.requires_grad or tensor.layout != torch.strided:
         tensor = tensor.detach().to_dense()
+    elif tensor.is_quantized:
+        tensor = tensor.int_repr()
+    if tensor.is_conj() or tensor.is_neg():
+        tensor = tensor.resolve_conj().resolve_neg()
     # A "contiguous" tensor with fewer than two elements can have any stride.
     return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 

@@ -16,7 +16,7 @@ from .caches import classify_repetition
 from .dataflow import observe_call
 from .interception import Interceptor
 from .lazy_tensors import find_batch_dependent
-from .model import Model
+from .model import Model, is_cast
 from .nested import detached, map_tensors, tensors
 from .optimizers import changed_names
 from .parameter_slots import parameter_slots
@@ -95,7 +95,8 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
             elif names := [
                 name
                 for name, weight in layer.named_parameters()
-                if weight in saved_parameters and not identical(weight, saved_parameters[weight])
+                if (saved := saved_parameters.get(weight)) is not None
+                and not (identical(weight, saved) or is_cast(weight, saved))
             ]:
                 dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
     model.running_attributes.update(running)  # only now, so that these passes are not counted

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._tensor_memory import is_wrapper
 from .._tensor_summary import norm_and_projection, synthetic_values
 from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
@@ -167,13 +168,16 @@ class _ConstantRecorder(Interceptor):
 
     def has_read_nan(self) -> bool:
         """Returns whether the first element of an input is NaN."""
-        dense = (it for it in self.inputs.values() if it.layout == torch.strided and not (it.is_nested or it.is_meta))
+        dense = (it for it in self.inputs.values() if _has_elements(it) and not it.is_meta)
         return any(it.is_floating_point() and it.numel() and it.detach()[(0,) * it.ndim].isnan() for it in dense)
 
     def _is_small_constant(self, tensor: Tensor) -> bool:
-        is_dense = tensor.layout == torch.strided and not tensor.is_nested
         is_constant = not (tensor in self._temporaries or tensor.requires_grad or is_stand_in(tensor))
-        return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
+        return _has_elements(tensor) and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
+
+
+def _has_elements(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and not (tensor.is_nested or is_wrapper(tensor))
 
 
 def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
@@ -260,6 +264,10 @@ def _describe_model(model: Model, settings: dict[str, Any]) -> tuple[dict[str, A
     groups: dict[str, str] = {}
     for index, layer in enumerate(model.layers):
         facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
+        if model.quantization[index]:
+            facts[f"the checksum of the quantized weights of layer {index}"] = crc32(
+                str(model.quantization[index]).encode()
+            )
         if model.parameters[index]:
             with model.ties.originals(model.parameters[index]) as parameters:
                 optimizer = model.optimizer_factory(parameters)

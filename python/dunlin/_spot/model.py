@@ -19,8 +19,8 @@ from torch.utils.data import TensorDataset
 
 from .._checksum import checksum
 from .._module_buffers import buffers_of
-from .._tensor_memory import overwrite
-from .buffers import Snapshot
+from .._tensor_memory import is_wrapper, overwrite
+from .buffers import Snapshot, identical
 from .codec import describe
 from .collation import collate_without_padding, list_advice
 from .local_state import LocalState
@@ -30,6 +30,7 @@ from .paging import page_out, paged_out_after_use
 from .parameter_slots import parameter_slots
 from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
+from .quantization import quantization_checksums
 from .segment import Segment
 from .tensor_hooks import count_other_hooks, make_gradients_contiguous
 from .ties import Ties, trainable
@@ -83,7 +84,13 @@ class Model:
                 if parameter.element_size() > 4:
                     raise ValueError(
                         f"{self.label(index)} has the {parameter.dtype} parameter {name}; only up to 32 bits are "
-                        "supported. Store it as float32, with torch.view_as_real if it is complex, or use dunlin.join"
+                        "supported. Store it as float32, with torch.view_as_real if it is complex, or use dunlin.join. "
+                        "A constant can be a buffer of any type"
+                    )
+                if parameter.requires_grad and is_wrapper(parameter):
+                    raise ValueError(
+                        f"{self.label(index)} has the trainable parameter {name} of the tensor subclass "
+                        f"{type(parameter).__name__}, which is unsupported; freeze it and train an adapter"
                     )
         self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
         devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
@@ -92,6 +99,8 @@ class Model:
         #: Why the layers cannot be loaded from another process or a checkpoint, if they cannot.
         self.load_obstacle: str | None = None
         self.ties = Ties(self.layers)
+        #: The result of `quantization_checksums` for each layer.
+        self.quantization = list(map(quantization_checksums, self.layers))
         #: The trainable parameters of each layer.
         self.parameters = [trainable(layer) for layer in self.layers]
         self._frozen = [
@@ -356,8 +365,9 @@ class Model:
         return [parameter for parameter in self.parameters[index] if parameter not in self.ties.owners]
 
     def owned_parameters(self, index: int) -> dict[str, nn.Parameter]:
-        """Returns the parameters that a layer does not borrow, including frozen ones, by name."""
-        return {name: each for name, each in self.layers[index].named_parameters() if each not in self.ties.owners}
+        """Returns the parameters that a layer does not borrow, including frozen ones but no wrappers, by name."""
+        named = self.layers[index].named_parameters()
+        return {name: each for name, each in named if each not in self.ties.owners and not is_wrapper(each)}
 
     def make_optimizer(self, index: int, *, with_borrowed: bool = False) -> Optimizer:
         """Creates the optimizer of a layer. Call its `step` within `ties.originals`, and then `ties.share`."""
@@ -444,7 +454,7 @@ class Model:
         saved, checksums = {}, {}
         for index, layer in enumerate(self.layers):
             for name, parameter in layer.named_parameters():
-                if is_placeholder(parameter):
+                if is_wrapper(parameter) or is_placeholder(parameter):
                     continue
                 is_large = parameter.layout == torch.strided and parameter.numel() > _MAX_SMALL_ELEMENTS
                 if self.is_distributed and is_large and not (changes_weights and parameter.requires_grad):
@@ -470,7 +480,8 @@ class Model:
             for slot in slots:
                 slot.restore()
             for parameter, value in saved.items():
-                overwrite(parameter, value)
+                if not is_cast(parameter, value):
+                    overwrite(parameter, value)
             reset_flags = _reset_flags(flags)
             for state in snapshot.modules if restores_all else []:
                 state.restore()
@@ -484,6 +495,12 @@ class Model:
                     "workers would diverge; constrain the layer's output instead, and do not merge or rescale weights "
                     f"for evaluation. {INITIALIZATION_ADVICE}"
                 )
+
+
+def is_cast(parameter: Tensor, earlier: Tensor) -> bool:
+    """Returns whether a frozen parameter has only changed its type, as bitsandbytes' biases do in their first pass."""
+    has_other_type = not parameter.requires_grad and parameter.dtype != earlier.dtype
+    return has_other_type and identical(parameter, earlier.to(parameter.dtype))
 
 
 def _qualified_names(roots: list[tuple[str, nn.Module]]) -> dict[nn.Module, str]:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .._tensor_memory import is_wrapper
 from .._tensor_summary import synthetic_values
 
 #: Synthetic parameters up to this size have values of their own, which reveals a script that confuses two of them.
@@ -53,7 +54,7 @@ def synthetic_state(layers: Sequence[nn.Module], select: Callable[[Tensor], bool
         for layer in layers:
             named = [*layer.named_parameters(), *layer.named_buffers()]
             for seed, (name, tensor) in enumerate([(name, tensor) for name, tensor in named if select(tensor)], 1):
-                if tensor.layout != torch.strided or tensor in saved:
+                if tensor.layout != torch.strided or tensor.is_quantized or is_wrapper(tensor) or tensor in saved:
                     continue
                 saved[tensor], is_offset = tensor.data, "bias" in name or "mean" in name
                 if isinstance(tensor, nn.Parameter) and tensor.numel() > MAX_UNSHARED_ELEMENTS:

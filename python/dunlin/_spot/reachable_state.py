@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._references import MISSING, Named, captured_objects, cell_contents, is_library, slots_of, wrapped_objects
-from .._tensor_memory import host_bytes
+from .._tensor_memory import host_bytes, is_wrapper, unwrap
 from .paging import page_out
 
 #: The approximate number of values that are compared per tensor or list of scalars, because training waits for that.
@@ -129,7 +129,9 @@ def changed_paths(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def sampled_values(tensor: Tensor) -> bytes:
-    """Returns evenly spaced values of a dense tensor, without copying the others."""
+    """Returns evenly spaced values of a dense tensor or of those in a wrapper, without copying the others."""
+    if is_wrapper(tensor):
+        return b"".join(map(sampled_values, unwrap({"": tensor}).values()))
     data = tensor.detach()
     stride = data.numel() // _SAMPLED_VALUES | 1  # an odd stride reaches all columns of most matrices
     if data.is_contiguous():

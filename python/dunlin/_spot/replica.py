@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .. import _torch_state
-from .._tensor_memory import overwrite
+from .._tensor_memory import is_wrapper, overwrite
 from . import buffers, codec, fused_adam
 from .allocator import MemoryBudget, release_free_memory
 from .caches import CacheMonitor, Changes
@@ -483,6 +483,7 @@ class Replica:
             "parameters": {name: parameter.data for name, parameter in parameters.items() if name not in stored},
             "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
+            "quantization": self._model.quantization[index],
             "running": self._model.mutable_buffers[index],
             "running_attributes": sorted(self._model.running_attributes),
             "origin": self._origins[index],
@@ -549,6 +550,12 @@ class Replica:
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
                     "resume with the same model, `split`, `autocast` and `compute_loss`, or choose another `out`"
                 )
+        if state.get("quantization") not in (None, self._model.quantization[index]):
+            raise ValueError(
+                f"{self._model.label(index)} has other quantized weights than in its saved state, "
+                "which does not contain them; resume with the same base model, or choose another `out`. Quantization "
+                "can depend on the device, so save the quantized model once and load that"
+            )
         self._model.mutable_buffers[index] = state["running"]
         self._model.running_attributes.update(state.get("running_attributes", ()))
         # A view would keep the whole saved layer alive.
@@ -558,7 +565,10 @@ class Replica:
         for name in kept | self._model.local_buffers(index):
             local.pop(name, None)
         for name, tensor in local.items():
-            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
+            if tensor.layout != torch.strided:
+                overwrite(tensor, saved[name])
+            else:
+                tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
         self._model.ties.share()
         self._optimizers.pop(index, None)
         self._last_updates.pop(index, None)
@@ -579,7 +589,7 @@ class Replica:
             if not first <= index < last:
                 self._optimizers.pop(index, None)
                 for parameter in set(layer.parameters()) - needed:
-                    if parameter.layout == torch.strided and not is_placeholder(parameter):
+                    if parameter.layout == torch.strided and not (is_wrapper(parameter) or is_placeholder(parameter)):
                         parameter.data, has_freed = placeholder(parameter), True
         if has_freed:
             release_free_memory()

@@ -8,6 +8,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor, nn
 
+from .._tensor_memory import is_wrapper
 from .autograd_graph import discarding_activations
 from .fingerprint import discarding_caches
 from .model import Model
@@ -47,5 +48,5 @@ def _parameters_after_pass(model: Model, samples: int) -> dict[str, Tensor]:
         name: parameter.detach().clone()
         for prefix, root in model.named_roots()
         for name, parameter in root.named_parameters(prefix)
-        if parameter.is_floating_point() and parameter.numel() <= MAX_UNSHARED_ELEMENTS
+        if parameter.is_floating_point() and not is_wrapper(parameter) and parameter.numel() <= MAX_UNSHARED_ELEMENTS
     }

@@ -73,6 +73,24 @@ def test_a_block_that_replaces_its_buffer_does_not_prevent_a_split(update):
     assert_matches_plain(make, micro_batches=1)
 
 
+def test_a_complex_moving_average_keeps_its_imaginary_part():
+    def make():
+        observer = Observer(lambda old, x: 0.5 * old + 0.5 * torch.fft.fft(x).mean(0))
+        observer.statistic = torch.ones(8, dtype=torch.cfloat)
+        return classifier(observer)
+
+    assert_matches_plain(make)
+
+
+def test_a_buffer_may_be_a_conjugate_view():
+    def make():
+        observer = Observer(lambda old, _: old)
+        observer.statistic = torch.randn(8, dtype=torch.cfloat).conj()
+        return classifier(observer)
+
+    assert_matches_plain(make)
+
+
 def test_a_sparse_buffer_that_changes_is_an_error():
     observer = Observer(lambda old, _: 2 * old, width=4)
     observer.statistic = torch.ones(4).to_sparse()

@@ -432,6 +432,18 @@ def test_reusing_an_optimizer_is_reported_if_that_loses_its_state(tmp_path):
         program.train(optimizer=adam, steps=1)
 
 
+@pytest.mark.filterwarnings("ignore:Sparse", "ignore:resuming with")
+def test_a_checkpoint_restores_a_csr_buffer(tmp_path):
+    def make(shift):
+        program = classifier()
+        program.model[0].register_buffer("graph", torch.eye(8).roll(shift, 0).to_sparse_csr())
+        return program
+
+    make(1).train(out=tmp_path, steps=2)
+    (resumed := make(2)).train(out=tmp_path, steps=3)
+    assert resumed.model[0].graph.to_dense().equal(torch.eye(8).roll(1, 0))
+
+
 @pytest.mark.filterwarnings("error")
 def test_a_model_with_a_float8_buffer_resumes(tmp_path):
     def run(out, steps):
