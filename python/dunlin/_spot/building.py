@@ -11,6 +11,7 @@ from .ignored_writes import stop_ignoring_writes
 from .model import Model
 from .objective import Objective
 from .optimizers import as_factory
+from .quantization import find_trainable_wrapper
 from .shared_memory import find_shared_memory
 from .splitting import split
 
@@ -49,7 +50,7 @@ def build_model(
         model.split_obstacle, model.initial_slots = obstacle, whole.initial_slots
     with model.ties.restored():
         module = nn.ModuleList(model.layers) if model.objective is None else model.objective
-        model.load_obstacle = find_shared_memory(module)
+        model.load_obstacle = find_shared_memory(module) or find_trainable_wrapper(module)
     if model.load_obstacle and is_distributed:
         model.ties.restore()
         raise ValueError(model.load_obstacle)

@@ -30,7 +30,7 @@ from .paging import page_out, paged_out_after_use
 from .parameter_slots import parameter_slots
 from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
-from .quantization import quantization_checksums
+from .quantization import is_frozen_wrapper, quantization_checksums
 from .segment import Segment
 from .tensor_hooks import count_other_hooks, make_gradients_contiguous
 from .ties import Ties, trainable
@@ -87,11 +87,10 @@ class Model:
                         "supported. Store it as float32, with torch.view_as_real if it is complex, or use dunlin.join. "
                         "A constant can be a buffer of any type"
                     )
-                if parameter.requires_grad and is_wrapper(parameter):
-                    raise ValueError(
-                        f"{self.label(index)} has the trainable parameter {name} of the tensor subclass "
-                        f"{type(parameter).__name__}, which is unsupported; freeze it and train an adapter"
-                    )
+            if wrappers := [name for name, buffer in layer.named_buffers() if is_wrapper(buffer)]:
+                raise ValueError(
+                    f"{self.label(index)} has the buffer {wrappers[0]} of a tensor subclass; make it a frozen parameter"
+                )
         self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
         devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
         self.device = devices[0] if devices else torch.device("cpu")
@@ -365,9 +364,9 @@ class Model:
         return [parameter for parameter in self.parameters[index] if parameter not in self.ties.owners]
 
     def owned_parameters(self, index: int) -> dict[str, nn.Parameter]:
-        """Returns the parameters that a layer does not borrow, including frozen ones but no wrappers, by name."""
+        """Returns the parameters that a layer does not borrow, by name, except for frozen wrappers."""
         named = self.layers[index].named_parameters()
-        return {name: each for name, each in named if each not in self.ties.owners and not is_wrapper(each)}
+        return {name: each for name, each in named if each not in self.ties.owners and not is_frozen_wrapper(each)}
 
     def make_optimizer(self, index: int, *, with_borrowed: bool = False) -> Optimizer:
         """Creates the optimizer of a layer. Call its `step` within `ties.originals`, and then `ties.share`."""
@@ -454,7 +453,7 @@ class Model:
         saved, checksums = {}, {}
         for index, layer in enumerate(self.layers):
             for name, parameter in layer.named_parameters():
-                if is_wrapper(parameter) or is_placeholder(parameter):
+                if is_frozen_wrapper(parameter) or is_placeholder(parameter):
                     continue
                 is_large = parameter.layout == torch.strided and parameter.numel() > _MAX_SMALL_ELEMENTS
                 if self.is_distributed and is_large and not (changes_weights and parameter.requires_grad):
@@ -498,8 +497,8 @@ class Model:
 
 
 def is_cast(parameter: Tensor, earlier: Tensor) -> bool:
-    """Returns whether a frozen parameter has only changed its type, as bitsandbytes' biases do in their first pass."""
-    has_other_type = not parameter.requires_grad and parameter.dtype != earlier.dtype
+    """Returns whether a frozen vector has only changed its type, as bitsandbytes' biases do in their first pass."""
+    has_other_type = not parameter.requires_grad and parameter.ndim == 1 and parameter.dtype != earlier.dtype
     return has_other_type and identical(parameter, earlier.to(parameter.dtype))
 
 

@@ -34,7 +34,8 @@ def is_placeholder(tensor: Tensor) -> bool:
 
 def _synthetic_weight(like: Tensor, seed: int, is_offset: bool) -> Tensor:
     if not like.is_floating_point():
-        return torch.zeros_like(like)
+        # Zero is a valid index, but would hide the scales of quantized weights.
+        return torch.full_like(like, isinstance(like, nn.Parameter) and like.dtype in (torch.int8, torch.uint8))
     if like.element_size() == 1:  # PyTorch has no arithmetic for float8
         return _synthetic_weight(torch.empty_like(like, dtype=torch.float32), seed, is_offset).to(like.dtype)
     if like.ndim > 1:

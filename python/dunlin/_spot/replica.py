@@ -35,7 +35,7 @@ from .late_buffers import BufferKey, LateBufferMonitor
 from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
 from .migration import migrate_tied_parameters
-from .model import OPTIMIZER_STREAM, Model
+from .model import OPTIMIZER_STREAM, Model, is_cast
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import OptimizerVariables, Restriction, Schedule
 from .paging import is_paged, load_on_demand, page_out, paged_copy
@@ -541,7 +541,10 @@ class Replica:
         saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
         both = [parameters, state["parameters"]]
         shapes = [{name: tuple(tensor.shape) for name, tensor in named.items()} for named in both]
-        types = [{name: tensor.dtype for name, tensor in named.items()} for named in both]
+        # A layer that the startup checks have not reached may cast its parameter later.
+        frozen = {name: parameter for name, parameter in parameters.items() if not parameter.requires_grad}
+        cast = {name for name in frozen.keys() & saved.keys() if is_cast(saved[name], frozen[name])}
+        types = [{name: tensor.dtype for name, tensor in named.items() if name not in cast} for named in both]
         for expected, found in [(sorted(local), sorted(saved)), shapes, types]:
             if expected != found:
                 if isinstance(expected, dict) and isinstance(found, dict):
