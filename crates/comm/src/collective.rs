@@ -10,6 +10,7 @@
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
 use chunked::Encoding;
+use dunlin_math::isa::vectorize;
 use std::sync::Arc;
 use tree::{fold, fold_reversed};
 
@@ -259,20 +260,20 @@ impl Comm {
         Ok(all_parts)
     }
 
-    /// Receives all parts from rank `from`. Their values start at byte `start`. Rejects more parts than `leaves`,
-    /// which bounds the memory even if each is expanded later.
+    /// Receives all parts from rank `from`. Their values start at byte `start`. Rejects more than `max_parts` in
+    /// `parts`, which bounds the memory even if each is expanded later.
     fn receive_parts(
         &mut self,
         from: usize,
-        leaves: usize,
+        max_parts: usize,
         start: usize,
         parts: &mut Vec<Part>,
     ) -> Result<()> {
         let mut remaining = None;
         while remaining != Some(0) {
             let message = self.recv(Channel::COLLECTIVE, Some(from), "all_reduce")?;
-            if parts.len() >= leaves {
-                return Err(message.bad(format!("expected at most {leaves} parts of a sum")));
+            if parts.len() >= max_parts {
+                return Err(message.bad(format!("expected at most {max_parts} parts of a sum")));
             }
             let (node, count): (Node, u32) = message.head()?;
             remaining = Some(remaining.unwrap_or(count).saturating_sub(1));
@@ -401,7 +402,10 @@ fn combine<T: Number>(parts: Vec<Part>, leaves: usize, length: usize, op: Op) ->
     match (parts.pop(), parts.is_empty()) {
         (Some((node, mut sum)), true) if node.start == 0 && node.end as usize == leaves => {
             if let (Op::Mean, Some(values)) = (op, sum.slice_mut::<T>(0, length)) {
-                values.iter_mut().for_each(|value| *value = value.divided(leaves));
+                vectorize(
+                    #[inline(always)]
+                    || values.iter_mut().for_each(|value| *value = value.divided(leaves)),
+                );
             }
             Ok(sum)
         }

@@ -35,6 +35,8 @@ pub struct Comm {
     member_index: usize,
     /// The buffers of the latest large all-reduce. New ones would cause page faults.
     pub(crate) chunk_buffers: Vec<Arc<Buffer>>,
+    /// Whether this host has two cores for each of its ranks.
+    pub(crate) has_spare_core: bool,
     /// Timeout and warning settings.
     pub waits: Waits,
     /// How long a wait lasts before it triggers a warning.
@@ -69,6 +71,7 @@ impl Comm {
             members: (0..size).collect(),
             member_index: rank,
             chunk_buffers: Vec::new(),
+            has_spare_core: false,
             waits: Waits::default(),
             warn_after: WARN_AFTER,
             _listener: None,

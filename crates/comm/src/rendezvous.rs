@@ -65,8 +65,8 @@ pub(crate) struct Rendezvous {
     addresses: Vec<String>,
     deadline: Deadline,
     heartbeat_timeout: Duration,
-    /// Whether waits may busy-poll, which requires a CPU core for every rank on this host.
-    pub(crate) should_busy_poll: bool,
+    /// The whole CPU cores for each rank on this host. Waits busy-poll only if there is one.
+    pub(crate) cores_per_rank: usize,
     /// How rank 0 handles join requests during the run, if the cluster can restart.
     pub(crate) join_policy: Option<JoinPolicy>,
 }
@@ -117,7 +117,7 @@ impl Rendezvous {
             addresses,
             deadline,
             heartbeat_timeout: heartbeat_timeout.0,
-            should_busy_poll: false,
+            cores_per_rank: 0,
             join_policy: None,
         })
     }
@@ -178,7 +178,7 @@ impl Rendezvous {
             addresses,
             deadline,
             heartbeat_timeout: welcome.heartbeat_timeout,
-            should_busy_poll: false,
+            cores_per_rank: 0,
             join_policy: None,
         };
         Ok((rendezvous, welcome, job))
@@ -242,7 +242,7 @@ impl Rendezvous {
         let (rank, size) = (self.identity.rank, self.addresses.len());
         let shared = self.detector.shared.clone();
         let connections = self.build_mesh().map_err(|error| report_root_cause(error, &shared))?;
-        let Rendezvous { identity, listener, detector, should_busy_poll, join_policy, .. } = self;
+        let Rendezvous { identity, listener, detector, cores_per_rank, join_policy, .. } = self;
         // Keep the port bound during the run, so that no other process can claim this rank.
         let listener_guard: Box<dyn Send> = match join_policy {
             Some(join_policy) => Box::new(
@@ -255,9 +255,11 @@ impl Rendezvous {
                 Box::new(listener)
             }
         };
-        let link = TcpLink::new(rank, connections, detector, should_busy_poll)
+        let link = TcpLink::new(rank, connections, detector, cores_per_rank > 0)
             .map_err(|error| report_root_cause(error, &shared))?;
-        Ok(Comm::new(Box::new(link), rank, size).with_listener(listener_guard))
+        let mut comm = Comm::new(Box::new(link), rank, size).with_listener(listener_guard);
+        comm.has_spare_core = cores_per_rank > 1;
+        Ok(comm)
     }
 
     /// Runs `job` on this rank. Rank 0 returns the results of all ranks, and the others return an empty list.

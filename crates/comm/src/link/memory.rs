@@ -4,7 +4,7 @@
 //! waking a sleeping thread. If each rank has its own core, the rank spins for longer, about 1.5 times the
 //! wake-up latency.
 
-use super::spin::{SpinPolicy, has_core_per_rank};
+use super::spin::{SpinPolicy, cores_per_rank};
 use super::{Link, Locality, SharedServices};
 use crate::time::Clock;
 use crate::wire::Frame;
@@ -74,7 +74,7 @@ impl Hub {
             ranks: (0..ranks).map(|_| SharedProgress::default()).collect(),
             failure: Mutex::new(None),
         });
-        let should_busy_poll = has_core_per_rank(ranks);
+        let should_busy_poll = cores_per_rank(ranks) > 0;
         let spin = || SpinPolicy::new(should_busy_poll, LONG_SPIN, PREEMPTION_BACKOFF);
         let link = |(rank, inbox)| MemoryLink { rank, hub: hub.clone(), inbox, spin: spin() };
         let links = receivers.into_iter().enumerate().map(link).collect();

@@ -5,9 +5,9 @@ use std::time::Duration;
 /// A gap between two polls longer than this means that the thread was preempted.
 const PREEMPTION_GAP: Duration = Duration::from_micros(300);
 
-/// Returns whether this host has a CPU core for each of `ranks` ranks.
-pub(crate) fn has_core_per_rank(ranks: usize) -> bool {
-    std::thread::available_parallelism().is_ok_and(|cores| cores.get() >= ranks)
+/// Returns the number of whole CPU cores that this host has for each of `ranks` ranks.
+pub(crate) fn cores_per_rank(ranks: usize) -> usize {
+    std::thread::available_parallelism().map_or(0, |cores| cores.get() / ranks.max(1))
 }
 
 /// The spinning policy of one rank. It backs off when other programs need the core or frames arrive late, and

@@ -14,7 +14,7 @@ pub use crate::election::LeaderResolver;
 use crate::election::{Election, Leader};
 use crate::failure_detector::{AbortPolicy, HeartbeatTimeout};
 use crate::job::Job;
-use crate::link::spin::has_core_per_rank;
+use crate::link::spin::cores_per_rank;
 use crate::membership::{Generation, Quorum};
 use crate::session::{Group, Interruption, Role};
 use crate::time::sleep;
@@ -544,8 +544,8 @@ impl Hosts {
             }
             (rendezvous, Some(bytes))
         };
-        rendezvous.should_busy_poll =
-            has_core_per_rank(self.count_local_ranks(&resolved, &rendezvous.addresses, &local_address));
+        rendezvous.cores_per_rank =
+            cores_per_rank(self.count_local_ranks(&resolved, &rendezvous.addresses, &local_address));
         Ok((rendezvous, received_job))
     }
 

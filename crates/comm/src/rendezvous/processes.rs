@@ -8,7 +8,7 @@ use super::handshake::{Deadline, HandshakeListener, Identity, LeaderContact, Wel
 use super::{DEFAULT_JOIN_TIMEOUT, Rendezvous, check_size, encode_job};
 use crate::failure_detector::{AbortPolicy, HeartbeatTimeout, print_error};
 use crate::job::Job;
-use crate::link::spin::has_core_per_rank;
+use crate::link::spin::cores_per_rank;
 use crate::membership::Quorum;
 use crate::session::{Group, Interruption, Role, Session, Workload};
 use crate::time::Clock;
@@ -104,8 +104,7 @@ impl Processes {
             })?;
         let join_policy = recovers.then(|| children.join_policy());
         let outcome =
-            Rendezvous { should_busy_poll: has_core_per_rank(self.ranks), join_policy, ..rendezvous }
-                .run(job);
+            Rendezvous { cores_per_rank: cores_per_rank(self.ranks), join_policy, ..rendezvous }.run(job);
         if outcome.is_ok() || !recovers {
             children.wait_or_kill(SHUTDOWN_GRACE);
         }
@@ -232,7 +231,7 @@ fn join(spec: &ChildSpec, leader_contact: LeaderContact) -> Result<(Rendezvous, 
 fn run_job((rendezvous, welcome, bytes): (Rendezvous, Welcome, Buffer), jobs: &[JobEntry]) -> Result<()> {
     match jobs.iter().find(|entry| entry.name == welcome.job) {
         Some(entry) => (entry.run)(
-            Rendezvous { should_busy_poll: has_core_per_rank(welcome.addresses.len()), ..rendezvous },
+            Rendezvous { cores_per_rank: cores_per_rank(welcome.addresses.len()), ..rendezvous },
             &bytes,
         ),
         None => {
