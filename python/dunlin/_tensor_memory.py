@@ -1,7 +1,7 @@
 """Inspects and exposes the memory of tensors, for code that avoids copying them."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
@@ -87,6 +87,18 @@ def host_buffer(shape: Sequence[int], dtype: torch.dtype, *, for_gpu: bool) -> T
 def host_copy(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Returns a contiguous copy of a dense tensor on the CPU."""
     return host_buffer(tensor.shape, dtype or tensor.dtype, for_gpu=tensor.is_cuda).copy_(tensor.detach())
+
+
+def record_gpu_work(tensors: Iterable[Tensor]) -> Callable[[], None]:
+    """Returns a function that waits, in any thread, for what has been queued so far on the GPUs of `tensors`."""
+    devices = {tensor.device for tensor in tensors if tensor.is_cuda}
+    events = [torch.cuda.current_stream(device).record_event() for device in devices]
+
+    def wait() -> None:
+        for event in events:
+            event.synchronize()
+
+    return wait
 
 
 def as_floats(tensor: Tensor) -> NDArray[Any]:

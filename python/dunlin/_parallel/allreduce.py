@@ -145,7 +145,9 @@ class AllReduce(Strategy):
             return
         if not self._order and slot in self._predicted_orders and self.group.error is None:
             order = self._predicted_orders[slot]
-            if self.group.member.can_overlap(sum(queued.parameter.numel() for queued in order)):
+            # Within one host, communication would only take cores from computation, unless that runs on a GPU.
+            leaves_cores_idle = slot.parameter.is_cuda and self.options.transfer == "f32" and self.size > 1
+            if leaves_cores_idle or self.group.member.can_overlap(sum(queued.parameter.numel() for queued in order)):
                 self._overlap = Overlap(self.group, order)
         self._order.append(slot)
         if self._overlap is not None:

@@ -2,6 +2,8 @@
 
 The local gradient must survive until the round is committed, because the round is repeated if a worker fails. A large
 CPU gradient needs no copy for that: the all-reduce reads it and writes to the buffer, and the two then swap memory.
+
+Copies from and to a GPU are only queued. The caller must wait for them with `record_gpu_work`.
 """
 
 from __future__ import annotations
@@ -40,21 +42,20 @@ class GradientBuffer:
         elif not copies and self._is_interchangeable(gradient):
             return as_floats(gradient), self.values
         else:
-            self._tensor.copy_(
-                gradient.detach().to_dense() if gradient.is_sparse or gradient.requires_grad else gradient
-            )
+            dense = gradient.detach().to_dense() if gradient.is_sparse or gradient.requires_grad else gradient
+            self._tensor.copy_(dense, non_blocking=parameter.is_cuda)
         return None, self.values
 
     def store(self, parameter: Tensor) -> None:
         """Move the contents to the gradient of `parameter`. Any views of the gradient see them too."""
         gradient = parameter.grad
         if gradient is None or gradient.is_sparse:
-            parameter.grad = torch.empty_like(parameter).copy_(self._tensor)
+            parameter.grad = torch.empty_like(parameter).copy_(self._tensor, non_blocking=parameter.is_cuda)
         elif self._is_interchangeable(gradient) and owns_memory(gradient, is_gradient=True):
             local, gradient.data = gradient.data, self._tensor
             self._replace(local)
         else:
-            gradient.data.copy_(self._tensor)
+            gradient.data.copy_(self._tensor, non_blocking=parameter.is_cuda)
 
     def _replace(self, tensor: Tensor) -> None:
         self._tensor, self.values = tensor, as_floats(tensor)

@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._tensor_memory import record_gpu_work
 from .._tensor_summary import magnitude
 from .._torch_state import dumps, loads
 from .error_feedback import mark_as_averaged
@@ -22,12 +23,12 @@ from .replica import Slot
 BUCKET_VALUES = 256 << 10
 
 
-def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
+def partition(slots: list[Slot], bucket_values: int = BUCKET_VALUES) -> Iterator[list[Slot]]:
     """Split `slots` into consecutive buckets of one wire type each."""
     bucket: list[Slot] = []
     count = 0
     for slot in slots:
-        if bucket and (count >= BUCKET_VALUES or _wire_type(slot) != _wire_type(bucket[0])):
+        if bucket and (count >= bucket_values or _wire_type(slot) != _wire_type(bucket[0])):
             yield bucket
             bucket, count = [], 0
         bucket.append(slot)
@@ -79,6 +80,7 @@ class Reduction:
         """Replace the local gradients with the means."""
         for slot in self._dense:
             slot.buffer.store(slot.parameter)
+        record_gpu_work(slot.parameter for slot in self._dense)()
         for slot, residual in self._residuals.items():
             slot.feedback.residual = residual
         for slot in self._overflowed:
@@ -89,7 +91,9 @@ class Reduction:
             slot.local_version, slot.is_averaged = None, True
 
     def _load(self, slots: list[Slot]) -> list[Segment]:
-        return [slot.buffer.load(slot.parameter, contributes=self._contributes, copies=False) for slot in slots]
+        segments = [slot.buffer.load(slot.parameter, contributes=self._contributes, copies=False) for slot in slots]
+        record_gpu_work(slot.parameter for slot in slots)()
+        return segments
 
     def _average_exactly(self, slots: list[Slot]) -> None:
         all_contribute = self._divisor == len(self._group.members)

@@ -8,18 +8,29 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
+from typing import NamedTuple
 
 from torch import Tensor
 
+from .._tensor_memory import record_gpu_work
 from .._worker_log import waiting
-from .gradients import partition
+from .gradients import BUCKET_VALUES, partition
 from .group import Group, Interrupted, Segment
 from .replica import Slot, digest
 
 #: The operation in the header with which a worker proposes overlap.
 PROPOSAL = "overlap"
+#: A GPU computes gradients faster than they are sent, so larger buckets (16 MiB) save round trips without a delay.
+_GPU_BUCKET_VALUES = 4 << 20
+
+
+class _Bucket(NamedTuple):
+    segments: list[Segment]
+    #: Returns once the segments have arrived from the GPU. The backward pass continues meanwhile.
+    wait: Callable[[], None]
 
 
 class Overlap:
@@ -27,12 +38,15 @@ class Overlap:
 
     def __init__(self, group: Group, order: list[Slot]) -> None:
         self._group = group
-        self._unsent = deque(partition(order))
+        bucket_values = _GPU_BUCKET_VALUES if any(slot.parameter.is_cuda for slot in order) else BUCKET_VALUES
+        self._unsent = deque(partition(order, bucket_values))
         self._ready: set[Slot] = set()
         #: Each gradient and its version counter, when it was sent.
         self._sent: dict[Slot, tuple[Tensor | None, int]] = {}
-        self._queue = SimpleQueue[list[Segment] | None]()
-        plan = digest([f"{slot.name} {slot.parameter.shape} {slot.parameter.dtype}" for slot in order])
+        self._queue = SimpleQueue[_Bucket | None]()
+        self._buckets: list[_Bucket] = []
+        descriptions = [f"{slot.name} {slot.parameter.shape} {slot.parameter.dtype}" for slot in order]
+        plan = digest([str(bucket_values), *descriptions])
         self._is_complete = group.background.submit(partial(self._average_buckets, plan))
 
     def gradient_ready(self, slot: Slot) -> None:
@@ -50,6 +64,8 @@ class Overlap:
         self._queue.put(None)
         with waiting:
             is_complete = self._is_complete.result()
+        for bucket in [] if is_complete else self._buckets:
+            bucket.wait()  # The buffers are about to be reused.
         is_valid = is_complete and all(
             slot.parameter.grad is gradient and _version(slot) == version
             for slot, (gradient, version) in self._sent.items()
@@ -59,7 +75,9 @@ class Overlap:
     def _send(self) -> None:
         slots = self._unsent.popleft()
         self._sent |= {slot: (slot.parameter.grad, _version(slot)) for slot in slots}
-        self._queue.put([slot.buffer.load(slot.parameter) for slot in slots])
+        segments = [slot.buffer.load(slot.parameter) for slot in slots]
+        self._buckets.append(_Bucket(segments, record_gpu_work(slot.parameter for slot in slots)))
+        self._queue.put(self._buckets[-1])
         os.sched_yield()  # If all cores are busy, the link would otherwise idle until this thread's time slice ends.
 
     def _average_buckets(self, plan: int) -> bool:
@@ -69,7 +87,8 @@ class Overlap:
             if any(header.get("plan") != plan for header in headers):
                 return False
             while (bucket := self._queue.get()) is not None:
-                self._group.reduce(bucket, is_mean=True)
+                bucket.wait()
+                self._group.reduce(bucket.segments, is_mean=True)
         except Interrupted:
             return False  # The transaction will be repeated.
         return True
