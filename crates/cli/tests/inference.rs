@@ -272,11 +272,12 @@ fn eval_rejects_weights_that_the_metrics_would_ignore() {
     let dir = TestDir::new();
     let rows: String = (0..40).map(|row| format!("{},{},{}\n", row % 7, 1 + row % 3, row % 2)).collect();
     dir.write("rows.csv", format!("x,w,label\n{rows}"));
-    stdout(&dir, "train ds-softmax --train rows.csv --ignore w --epochs 1 --out run");
-    stdout(&dir, "eval run rows.csv");
-    dir.run_line("eval run rows.csv --weight w")
-        .assert_exit(2)
-        .assert_error(&["does not support sample weights"]);
+    for model in ["ds-softmax", "dml"] {
+        stdout(&dir, &format!("train {model} --train rows.csv --ignore w --epochs 1 --out {model}"));
+        stdout(&dir, &format!("eval {model} rows.csv"));
+        let output = dir.run_line(&format!("eval {model} rows.csv --weight w"));
+        output.assert_exit(2).assert_error(&["does not support sample weights"]);
+    }
 }
 
 /// Returns ratings of 10 users for 30 items as a table with these `columns`, of which `u`, `i` and `r` name the roles.

@@ -163,7 +163,7 @@ impl ClassIndex {
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the pair file is invalid, if adjacent pairing gets an odd number of rows, or if
-/// no pair can be formed from the test rows.
+/// no pair can be formed from the test rows, and [`Error::Usage`] if the test rows have weights.
 pub fn pair_rows(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test: bool) -> Result<Data> {
     let Some(classes) = row_classes(&data) else { return Ok(data) };
     let list = match (pairing, is_test) {
@@ -183,6 +183,12 @@ pub fn pair_rows(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_
         return Err(Error::Data(format!(
             "{source}: no pair can be made of its {} rows; their labels must be among those of the training data",
             classes.len()
+        )));
+    }
+    // The shape of training data keeps its total weight, for which the model gives an error.
+    if is_test && data.blocks.iter().any(|block| !block.weights().is_empty()) {
+        return Err(Error::Usage(format!(
+            "{source}: the rows have weights, but an evaluation on pairs does not support sample weights; remove them"
         )));
     }
     let list = if is_test { list } else { list.shuffled() };
